@@ -187,6 +187,32 @@
 # 0 to 65535, where 0 picks a free port), or "off". (TRIVET_DEVICE_MQTT)
 #device-mqtt:
 
+# Maximum size of an MQTT packet from a device. A change applies to new connections. The value must
+# be a whole number of bytes from 16384 to 4194304. (TRIVET_DEVICE_PACKET_LIMIT)
+#device-packet-limit: 1048576
+
+# Maximum number of MQTT clients on this box. Each access token has a share of it. The value must be
+# a whole number of connections from 1 to 100000. (TRIVET_DEVICE_CONNECTIONS)
+#device-connections: 2000
+
+# Limit per second for the MQTT clients at one address. Each 512 bytes count as a further packet.
+# The value must be a whole number of packets from 100 to 1000000. (TRIVET_DEVICE_RATE)
+#device-rate: 2000
+
+# Maximum number of MQTT subscriptions on this box. Each access token has a share of it. The value
+# must be a whole number of subscriptions from 1 to 1000000. (TRIVET_DEVICE_SUBSCRIPTIONS)
+#device-subscriptions: 20000
+
+# Maximum number of MQTT sessions at the site. Each access token has a share of it. The leader's
+# value applies. The value must be a whole number of sessions from 1 to 100000.
+# (TRIVET_DEVICE_SESSIONS)
+#device-sessions: 10000
+
+# Size limit of the retained MQTT messages. Each access token has a share of it. The leader's value
+# applies. The value must be a whole number of bytes from 65536 to 1073741824.
+# (TRIVET_DEVICE_RETAINED)
+#device-retained: 33554432
+
 # Lifetime of this node's certificate, which is renewed after two thirds of that time. The value
 # must be a duration from 10s to 3650d, in whole seconds (the default unit).
 # (TRIVET_CERTIFICATE_LIFE)
@@ -269,8 +295,9 @@
 # value must be "none". (TRIVET_CAPTURE)
 #capture:
 
-# Size limit of the stream. Above it, the oldest messages are deleted. The leader's value applies.
-# The value must be a whole number of bytes from 1048576 to 8589934592. (TRIVET_STREAM_LIMIT)
+# Size limit of the stream. Above it, the oldest messages are deleted. The unsent messages of
+# devices may take half as much again. The leader's value applies. The value must be a whole number
+# of bytes from 1048576 to 8589934592. (TRIVET_STREAM_LIMIT)
 #stream-limit: 134217728
 
 # Directory for scheduled backups, ideally on another disk. If not set, scheduled backups are

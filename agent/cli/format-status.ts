@@ -39,10 +39,7 @@ export function formatStatus(status: StatusResponse): string[] {
     // In a fleet, the lines above already list the software.
     ...titled("software", status.update && !status.fleet ? softwareLines(status.update) : []),
     ...titled("stream", status.stream ? streamLines(status.stream) : []),
-    ...titled(
-      "devices",
-      status.devices ? [`${status.devices.url}, ${status.devices.clients} connected to this box`] : [],
-    ),
+    ...titled("devices", status.devices ? deviceLines(status.devices) : []),
     ...titled("members", cluster.placement.map(printable)),
     "",
     ...drawTable(
@@ -70,14 +67,22 @@ function titled(title: string, lines: readonly string[]): readonly string[] {
 }
 
 function streamLines(report: StreamReport): readonly string[] {
-  const { first, last, bytes, limitBytes, captured, behind } = report;
-  const size = `${describeBytes(bytes)} of ${describeBytes(limitBytes)}`;
+  const { first, last, bytes, unsentBytes, limitBytes, captured, behind } = report;
+  const unsent =
+    unsentBytes > 0
+      ? `, and ${describeBytes(unsentBytes)} that devices have published since the last upload`
+      : "";
+  const size = `${describeBytes(bytes - unsentBytes)} of ${describeBytes(limitBytes)}${unsent}`;
   const summary = `${last === 0 ? "no messages" : `messages ${first} to ${last}`}, ${size}; captures ${captured.join(", ") || "no table"}`;
   return [
     summary,
     ...streamProblems(report),
     ...(behind?.lost ? [`${behind.lost} of them are gone.`] : []),
   ].map(printable);
+}
+
+function deviceLines({ url, clients, problems }: DevicesReport): readonly string[] {
+  return [`${url}, ${clients} connected to this box`, ...problems].map(printable);
 }
 
 function kubernetesLines(report: KubernetesReport | null): readonly string[] {

@@ -1,7 +1,9 @@
+import { isDeepStrictEqual } from "node:util";
 import type { Settings } from "../core/config/settings.ts";
 import type { AgentStatus } from "../core/membership/view/agent-status.ts";
 import type { Service, ServiceRoute } from "../core/membership/view/service.ts";
-import { HEAD_OFFICE, type StreamService, type StreamState } from "../core/replica/stream-service.ts";
+import type { StreamService, StreamState } from "../core/replica/stream-service.ts";
+import { HEAD_OFFICE, type StreamLimits } from "../core/store/data/stream.ts";
 import { asciiLowerCase } from "../core/store/sql/sql-tokens.ts";
 import type { Context } from "../platform/async/context.ts";
 import type { Task } from "../platform/async/scope.ts";
@@ -16,7 +18,10 @@ const BODY_BYTES_MAX = 1024 * 1024;
 
 interface ClusterStreamOptions extends Pick<Context, "scope" | "logger"> {
   readonly stream: StreamService;
-  readonly settings: Pick<Settings, "capture" | "streamLimitBytes">;
+  readonly settings: Pick<
+    Settings,
+    "capture" | "streamLimitBytes" | "deviceRetainedBytes" | "deviceSessions"
+  >;
   readonly status: () => AgentStatus;
 }
 
@@ -25,7 +30,9 @@ export interface StreamReport {
   /** The ids of the oldest and the newest message. */
   readonly first: number;
   readonly last: number;
+  /** See `StreamView`. */
   readonly bytes: number;
+  readonly unsentBytes: number;
   readonly limitBytes: number;
   /** The topics of the captured tables. */
   readonly captured: readonly string[];
@@ -68,8 +75,7 @@ export class ClusterStream implements Service {
   }
 
   onStatus({ raft }: AgentStatus): void {
-    const { capture, streamLimitBytes } = this.#options.settings;
-    const seen = `${raft.role} ${capture} ${streamLimitBytes}`;
+    const seen = `${raft.role} ${this.#options.settings.capture} ${Object.values(this.#limits)}`;
     if (seen !== this.#seen) this.#task.wake();
     this.#seen = seen;
   }
@@ -77,11 +83,11 @@ export class ClusterStream implements Service {
   /** Null while the stream is unused. The figures may be `POLL_MS` old. */
   status(): StreamReport | null {
     if (this.#state === null) return null;
-    const { compactedRevision: first, revision: last, bytes, limitBytes, tables } = this.#state;
+    const { compactedRevision: first, revision: last, bytes, unsentBytes, limitBytes, tables } = this.#state;
     if (last === 0 && tables.length === 0) return null;
     const captured = tables.flatMap(([, topic]) => topic ?? []);
     const missing = tables.flatMap(([name, topic]) => (topic === null ? name : []));
-    return { first, last, bytes, limitBytes, captured, missing, behind: this.#behind };
+    return { first, last, bytes, unsentBytes, limitBytes, captured, missing, behind: this.#behind };
   }
 
   metrics(text: MetricsText): void {
@@ -96,20 +102,30 @@ export class ClusterStream implements Service {
     return report === null ? [] : streamProblems(report);
   }
 
+  get #limits(): StreamLimits {
+    const { streamLimitBytes, deviceRetainedBytes, deviceSessions } = this.#options.settings;
+    return {
+      limitBytes: streamLimitBytes,
+      retainedBytesMax: deviceRetainedBytes,
+      readersMax: deviceSessions,
+    };
+  }
+
   async #reconcile(): Promise<void> {
     const { stream, settings, status, logger } = this.#options;
     const state = await this.#refresh("applied");
-    const { capture: tables, streamLimitBytes: limitBytes } = settings;
+    const [{ capture: tables }, limits] = [settings, this.#limits];
     const hasTables =
       tables === null ||
       state.tables.map(([name]) => name).join() === [...new Set(tables.map(asciiLowerCase))].sort().join();
-    const isApplied = hasTables && state.limitBytes === limitBytes;
+    const isApplied = hasTables && isDeepStrictEqual(state, { ...state, ...limits });
     // Each command trims only a little, so after the limit is lowered, keep sending commands until the stream fits. Client writes would
     // trim it too, but a full disk would reject them.
-    const isTrimmed = state.bytes <= limitBytes || state.compactedRevision === state.revision;
+    const isTrimmed =
+      state.bytes - state.unsentBytes <= limits.limitBytes || state.compactedRevision === state.revision;
     if (status().raft.role !== "leader" || (isApplied && isTrimmed)) return;
-    await stream.write({ kind: "configure", tables: hasTables ? null : tables, limitBytes }, TIMEOUT);
-    if (!isApplied) logger.log("info", "Applied the settings for the stream.", { tables, limitBytes });
+    await stream.write({ kind: "configure", tables: hasTables ? null : tables, ...limits }, TIMEOUT);
+    if (!isApplied) logger.log("info", "Applied the settings for the stream.", { tables, ...limits });
     this.#task.wake();
   }
 

@@ -25,6 +25,9 @@ import { TrivetError } from "../platform/trivet-error.ts";
 import { ScheduledBackups } from "./backup/scheduled-backups.ts";
 import { ClusterStream } from "./cluster-stream.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
+import { DEVICES } from "./devices/brokers.ts";
+import type { DeviceBroker } from "./devices/device-broker.ts";
+import { Sweeper } from "./devices/sweeper.ts";
 import type { Failover } from "./failover/failover.ts";
 import { FleetService } from "./fleet/site/fleet-service.ts";
 import type { FleetSiteOptions } from "./fleet/site/fleet-site.ts";
@@ -84,7 +87,8 @@ export async function startServices(core: CoreParts): Promise<void> {
   await add("maintenance", (context) => new Maintenance(context));
   await add("etcd", serveEtcd);
   const failover = await add("failover", runFailover);
-  await add("devices", (context) => serveDevices(context, fleet));
+  const broker = await add(DEVICES, (context) => serveDevices(context, fleet));
+  await add("sweeper", (context) => new Sweeper({ ...context, broker }));
   // Kubernetes reserves the ports that the agent listens on by now, so every service with a listener belongs above this line.
   updates.kubernetes = await add("kubernetes", (context) => runKubernetes(context, api, failover, updates));
   await add("kubernetes cleanup", retireKubernetes);
@@ -207,7 +211,7 @@ async function serveEtcd(node: ServiceContext): Promise<Service | null> {
   return server;
 }
 
-async function serveDevices(node: ServiceContext, fleet: FleetService): Promise<Service | null> {
+async function serveDevices(node: ServiceContext, fleet: FleetService): Promise<DeviceBroker | null> {
   const { settings, certificate } = node;
   if (settings.deviceMqtt === null) return null;
   const { DeviceBroker } = await import("./devices/device-broker.ts");

@@ -160,6 +160,8 @@ const FOLDERS = {
         "core/bus/broker/client-limiter.ts",
         "core/bus/mqtt-frames.ts",
         "core/store/data/stream.ts",
+        "core/store/data/stream-request.ts",
+        "core/security/passwords.ts",
       ],
       ...[
         "core/config",

@@ -121,12 +121,13 @@ function obstacleTo(goal: Goal, { raft, cluster, kubernetes, fleet }: StatusResp
 
 /** Returns the exit code for `--check`. One or two healthy boxes pass, although they tolerate no failure. */
 function checkCode(status: StatusResponse): number {
-  const { unready, cluster, members, node, kubernetes, failover, update } = status;
+  const { unready, cluster, members, node, kubernetes, failover, update, devices } = status;
   if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
   const isWhole =
     members.every(({ reachable }) => reachable) &&
     node.conditions.length === 0 &&
     !failover?.problems.length &&
+    !devices?.problems.length &&
     !update?.notes.some(({ is }) => is === "failed" || is === "expired") &&
     kubernetes?.isWell !== false;
   return isWhole && cluster.health.startsWith("HA: ") ? EXIT_CODE.done : EXIT_CODE.degraded;

@@ -3,6 +3,7 @@ import { drawTable, printable } from "../../platform/text-table.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { type Command, type CommandGroup, JSON_FLAG, type ParsedArguments, printResult } from "../command.ts";
+import { DEVICE_FLAGS, readDeviceFlags } from "../device-flags.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 
@@ -87,6 +88,7 @@ interface ListedAccess {
   readonly role: string;
   readonly topics?: readonly string[];
   readonly expiresMs?: number;
+  readonly share?: number;
 }
 
 const ACCESS_TTL = {
@@ -99,9 +101,10 @@ async function fetchAccess(args: ParsedArguments): Promise<readonly ListedAccess
   return (await callAgent(apisForAdmin(args), "/cluster/access", "GET"))["tokens"] as readonly ListedAccess[];
 }
 
-function accessCells({ name, role, topics, expiresMs }: ListedAccess): readonly string[] {
+function accessCells({ name, role, topics, expiresMs, share }: ListedAccess): readonly string[] {
   const expiry = expiresMs === undefined ? "never" : new Date(expiresMs).toISOString();
-  return [name, topics ? `${role}, only on ${topics.join(", ")}` : role, expiry].map(printable);
+  const rights = [role, topics && `only on ${topics.join(", ")}`, share && `share ${share} %`];
+  return [name, rights.filter(Boolean).join(", "), expiry].map(printable);
 }
 
 const createAccess: Command = {
@@ -119,6 +122,7 @@ const createAccess: Command = {
       placeholder: "FILTER,...",
       doc: "make a token for an MQTT device: it works only on these topics, and not for the API",
     },
+    ...DEVICE_FLAGS,
     ACCESS_TTL,
     JSON_FLAG,
     DATA_FLAG,
@@ -134,8 +138,15 @@ const createAccess: Command = {
     const query = new URLSearchParams({ name: args.operand, role: args.text("role") ?? "reader" });
     if (args.has("topics")) query.set("topics", args.text("topics") ?? "");
     if (args.has("ttl")) query.set("ttl", `${ACCESS_TTL.readMs(args)}ms`);
+    const { share, passwordHash } = await readDeviceFlags(args);
+    if (share) query.set("share", `${share}`);
+    if (passwordHash) query.set("password-hash", passwordHash);
     const response = await callAgent(apisForAdmin(args), `/cluster/access?${query}`);
-    printResult(args, response, String(response["token"]));
+    printResult(
+      args,
+      response,
+      String(response["token"] ?? `Devices can now log in as ${response["name"]}.`),
+    );
   },
 };
 

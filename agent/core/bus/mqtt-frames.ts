@@ -200,7 +200,7 @@ export class FrameGuard {
 }
 
 /** Parses the fixed header at `at`, or returns null if it is incomplete. A malformed length is returned as 0, with `isMalformed` set. */
-function frameAt(
+export function frameAt(
   bytes: Uint8Array,
   at: number,
 ): { readonly headBytes: number; readonly remainingLength: number; readonly isMalformed: boolean } | null {

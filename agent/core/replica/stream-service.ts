@@ -1,7 +1,8 @@
 import type {
+  Agenda,
   CaptureProgress,
   MessageBody,
-  STEP_OUTCOMES,
+  StepResult,
   StreamReader,
   StreamStep,
   StreamView,
@@ -19,12 +20,6 @@ export interface StreamMessage extends MessageBody {
   readonly topic: string;
 }
 
-export interface StepResult {
-  readonly outcome: (typeof STEP_OUTCOMES)[number];
-  /** Identifies the caller as the reader's owner: see `ReaderUpdate.owner`. Only an `open` step sets it. */
-  readonly owner: number;
-}
-
 export interface StreamPage {
   /** Consecutive messages. Empty if the wait timed out. Also empty if `lost` is above 0, because such a page only reports the gap. */
   readonly messages: readonly StreamMessage[];
@@ -34,8 +29,6 @@ export interface StreamPage {
   readonly last: number;
 }
 
-/** The name of the stream reader that sends data to head office. */
-export const HEAD_OFFICE = "head office";
 /** The topic of the placeholder that a reader gets in place of lost messages. `describeLoss` creates its payload. */
 export const LOST_TOPIC = "$lost";
 
@@ -52,6 +45,8 @@ export interface StreamService {
   state(options: ObjectReadOptions): Promise<StreamState>;
   /** Rejects like `SqlService.query`. */
   progress(options: ObjectReadOptions): Promise<CaptureProgress>;
+  /** Rejects like `SqlService.query`. */
+  agenda(options: ObjectReadOptions): Promise<Agenda>;
   /** Rejects with `not-capturable`, or like `SqlService.execute`. */
   write(request: StreamRequest, options: { readonly timeoutMs: number }): Promise<StatementResult>;
   /** Applies up to `STEPS_MAX` steps in one command, and resolves with a result for each. Rejects like `SqlService.execute`. */

@@ -22,12 +22,22 @@ const EXPIRY_CHECK_MS = 60_000;
 export interface RecordedAccess {
   readonly name: string;
   readonly role: TokenRole;
-  /** See `hashAccessToken`. */
+  /** See `hashAccessToken`, or `hashPassword` for an MQTT login with a password of the operator's choice. */
   readonly hash: string;
   /** If present, the token works only for MQTT, and only on the topics that match one of these filters. */
   readonly topics?: readonly string[] | undefined;
   /** If present, the token works only until this Unix time in milliseconds, by the clock of the node that checks it. */
   readonly expiresMs?: number | undefined;
+  /** The percentage of each MQTT limit that the token's clients may use together. The default is `DEFAULT_SHARE`. */
+  readonly share?: number | undefined;
+}
+
+export const DEFAULT_SHARE = 25;
+
+export interface NewAccess extends Pick<RecordedAccess, "name" | "role" | "topics" | "share"> {
+  readonly ttlMs?: number | undefined;
+  /** If present, this is stored instead of the hash of a new token. It needs `topics`. */
+  readonly passwordHash?: string | undefined;
 }
 
 /** The role is not validated, since a later release may add roles. See `includesRole`. */
@@ -37,6 +47,7 @@ const ACCESS_BODY = json(
     hash: text,
     topics: optional(list(text)),
     expiresMs: optional(uint),
+    share: optional(uint),
   }),
 );
 
@@ -76,7 +87,7 @@ export class AccessTokens {
   }
 
   /** Replaces the tokens that the fleet's documents define. They are kept only in memory, and work only for MQTT. */
-  define(tokens: readonly Required<Omit<RecordedAccess, "expiresMs">>[]): void {
+  define(tokens: readonly (RecordedAccess & { readonly topics: readonly string[] })[]): void {
     this.#defined = new Map(tokens.map((token) => [token.name, token]));
     this.#notify();
   }
@@ -90,6 +101,19 @@ export class AccessTokens {
   /** Returns the token's record, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
   find(token: string): RecordedAccess | null {
     return findIn(this.#mirror.all, token, this.#wallMs) ?? findIn(this.#defined, token, this.#wallMs);
+  }
+
+  /** Returns the valid tokens of that name: a stored one, one from the fleet's documents, both or none. Throws like `find`. */
+  named(name: string): readonly RecordedAccess[] {
+    const sources = [this.#mirror.all, this.#defined];
+    const found = sources.flatMap((known) => known?.get(name) ?? []);
+    if (found.length === 0 && sources.includes(null)) throw notLoaded();
+    return found.filter(({ expiresMs = Infinity }) => expiresMs > this.#wallMs);
+  }
+
+  /** True if this node has loaded the tokens, and none has that name. An expired token still exists. */
+  isRevoked(name: string): boolean {
+    return [this.#mirror.all, this.#defined].every((known) => known?.has(name) === false);
   }
 
   /** Calls `listener` whenever the result of `find` or `findRole` may have changed. Spurious calls are possible. */
@@ -111,10 +135,12 @@ export class AccessTokens {
     return found.objects.map(readAccess);
   }
 
-  /** Resolves with the token. Only its hash is stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
-  create(name: string, role: TokenRole, topics?: readonly string[], ttlMs?: number): Promise<string> {
-    const expiresMs = ttlMs === undefined ? undefined : Math.ceil(this.#wallMs + ttlMs);
-    return this.#put({ name, role, topics, expiresMs }, 0);
+  /**
+   * Resolves with the token, of which only the hash is stored. With a `passwordHash`, the result is of no use. Rejects with
+   * `bad-parameter`, `name-taken`, `too-many-tokens` or a write error.
+   */
+  create(access: NewAccess): Promise<string> {
+    return this.#put(access, 0);
   }
 
   /** Like `create`, but invalidates any stored token of that name. */
@@ -123,9 +149,10 @@ export class AccessTokens {
   }
 
   async #put(
-    { name, role, topics, expiresMs }: Omit<RecordedAccess, "hash">,
+    { name, role, topics, share, ttlMs, passwordHash }: NewAccess,
     revision: 0 | null,
   ): Promise<string> {
+    const expiresMs = ttlMs === undefined ? undefined : Math.ceil(this.#wallMs + ttlMs);
     const token = newAccessToken(name);
     if (parseTokenName(token) !== name) {
       const allowed = "1 to 63 letters, digits, dots, dashes or underscores";
@@ -133,12 +160,23 @@ export class AccessTokens {
     }
     if (topics?.every(isTopicFilter) === false)
       throw new TrivetError("bad-parameter", "The topics must be MQTT filters, such as fridge/#.");
+    if (passwordHash !== undefined && !(topics && isPasswordHash(passwordHash)))
+      throw new TrivetError(
+        "bad-parameter",
+        "A password needs topics, and a hash from trivet access create.",
+      );
     if ((await this.list()).filter((other) => other.name !== name).length >= TOKENS_MAX)
       throw new TrivetError(
         "too-many-tokens",
         `Too many access tokens (limit ${TOKENS_MAX}). Revoke some first.`,
       );
-    const body = ACCESS_BODY.encode({ role, hash: hashAccessToken(token), topics, expiresMs });
+    const body = ACCESS_BODY.encode({
+      role,
+      hash: passwordHash ?? hashAccessToken(token),
+      topics,
+      expiresMs,
+      share,
+    });
     const taken = new TrivetError(
       "name-taken",
       `An access token named ${name} already exists. Revoke it first.`,
@@ -190,14 +228,17 @@ function findIn(
 ): RecordedAccess | null {
   const name = parseTokenName(token);
   if (name === undefined) return null;
-  if (known === null)
-    throw new TrivetError(
-      "busy",
-      "This node has not loaded the access tokens yet. Try again, or use another node.",
-    );
+  if (known === null) throw notLoaded();
   const record = known.get(name);
   if (record === undefined || (record.expiresMs ?? Infinity) <= wallMs) return null;
   return isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
+}
+
+function notLoaded(): TrivetError {
+  return new TrivetError(
+    "busy",
+    "This node has not loaded the access tokens yet. Try again, or use another node.",
+  );
 }
 
 function objectKey(name: string): Parameters<ObjectsService["get"]>[0] {
@@ -230,6 +271,11 @@ export function parseTokenName(text: string): string | undefined {
 /** Returns the token's SHA-256 in hex. The cluster stores only this hash. */
 export function hashAccessToken(text: string): string {
   return createHash("sha256").update(text).digest("hex");
+}
+
+/** True for a result of `hashPassword`. */
+export function isPasswordHash(text: string): boolean {
+  return /^scrypt:[\w-]{22}:[\w-]{43}$/.test(text);
 }
 
 /** Compares two secrets in constant time. */

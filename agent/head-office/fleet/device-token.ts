@@ -5,6 +5,7 @@ import {
   printResult,
   UsageError,
 } from "../../cli/command.ts";
+import { DEVICE_FLAGS, readDeviceFlags } from "../../cli/device-flags.ts";
 import { hashAccessToken, newAccessToken, parseTokenName } from "../../core/security/access-tokens.ts";
 import { DEVICE_ROLES } from "../../services/fleet/document/fleet-document.ts";
 import { DOCUMENT_FILE, editDocument } from "./document-file.ts";
@@ -21,19 +22,22 @@ export const TOKEN_FLAGS: readonly FlagSpec[] = [
     placeholder: DEVICE_ROLES.join("|"),
     doc: "a reader may subscribe, and a writer may also publish (default reader)",
   },
+  ...DEVICE_FLAGS,
   { name: "document", placeholder: "FILE", doc: `the document to edit (default ${DOCUMENT_FILE})` },
 ];
 
-/** Creates a token for MQTT devices, writes its hash into a document file, and prints the token. */
+/** Creates a token for MQTT devices, writes its hash into a document file, and prints the token. With a password, there is no token. */
 export async function createDeviceToken(args: ParsedArguments): Promise<void> {
   const [name, path] = [args.operand, args.text("document") ?? DOCUMENT_FILE];
   const token = newAccessToken(name);
   if (parseTokenName(token) !== name)
     throw new UsageError("The token's name must be 1 to 63 letters, digits, dots, dashes or underscores");
+  const { passwordHash, ...share } = await readDeviceFlags(args);
   const entry = {
-    hash: hashAccessToken(token),
+    hash: passwordHash ?? hashAccessToken(token),
     role: parseChoice(args, "role", DEVICE_ROLES) ?? "reader",
     topics: (args.text("topics") ?? "").split(","),
+    ...share,
   };
   await editDocument(path, (document) => {
     if (document.tokens && Object.hasOwn(document.tokens, name))
@@ -42,6 +46,8 @@ export async function createDeviceToken(args: ParsedArguments): Promise<void> {
       );
     return { ...document, tokens: { ...document.tokens, [name]: entry } };
   });
-  process.stderr.write(`Added ${name} to ${path}. The token works once you have published that file.\n`);
+  const added = `Added ${name} to ${path}. It works once you have published that file.`;
+  if (passwordHash !== undefined) return printResult(args, { name }, added);
+  process.stderr.write(`${added}\n`);
   printResult(args, { name, token }, token);
 }

@@ -71,8 +71,8 @@ function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, un
     ...[...settings].map(([name, { value }]) => [`settings/${name}`, value] as const),
     ...Object.entries(apps).map(([name, value]) => [`apps/${name}`, value] as const),
     ...[...tokens].map(
-      ([name, { hash, role, topics }]) =>
-        [`tokens/${name}`, `${role} ${topics} (${hash.slice(0, 8)})`] as const,
+      ([name, { hash, role, topics, share }]) =>
+        [`tokens/${name}`, `${role} ${topics}${share ? ` ${share} %` : ""} (${hash.slice(-8)})`] as const,
     ),
     ...[...software].map(([name, entry]) => [`software/${name}`, describeEntry(entry)] as const),
   ]);

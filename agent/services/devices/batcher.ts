@@ -1,8 +1,9 @@
-import { STEPS_MAX, type StepResult, type StreamService } from "../../core/replica/stream-service.ts";
-import type { NewMessage, StreamStep } from "../../core/store/data/stream.ts";
+import { STEPS_MAX, type StreamService } from "../../core/replica/stream-service.ts";
+import type { StepResult, StreamStep } from "../../core/store/data/stream.ts";
 import type { Scope, Task, Timeout } from "../../platform/async/scope.ts";
 import { nextTurn } from "../../platform/clock.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
+import { sizeOf } from "./protocol.ts";
 
 /** A batch is closed once it reaches either limit. Batches must stay small, because other writes wait while one is applied. */
 const [MESSAGES_MAX, BYTES_MAX] = [256, 256 * 1024];
@@ -42,6 +43,19 @@ export class Batcher {
   add(writer: Writer): void {
     this.#ready.add(writer);
     this.#task.wake();
+  }
+
+  /** Queues one step, and resolves with its result or its error. */
+  write(step: StreamStep): Promise<StepResult | Error> {
+    return new Promise((settle) => this.add({ take: () => ({ step, settle }) }));
+  }
+
+  /** Queues one step, and repeats it every second until it has been applied. */
+  insist(step: StreamStep): void {
+    const settle = (result: StepResult | Error): void =>
+      void (result instanceof Error && this.addLater(writer));
+    const writer: Writer = { take: () => ({ step, settle }) };
+    this.add(writer);
   }
 
   /** Queues a write that is not urgent. The writer is added within a second, together with all other deferred writers. */
@@ -97,8 +111,4 @@ export class Batcher {
     this.#ready.clear();
     for (const writer of waiting) writer.take()?.settle(results);
   }
-}
-
-export function sizeOf({ topic, payload, details }: Omit<NewMessage, "isRetained">): number {
-  return topic.length + payload.length + details.length;
 }

@@ -1,23 +1,32 @@
 import type { Duplex } from "node:stream";
-import { generate, type Packet, parser } from "mqtt-packet";
-import { FrameGuard } from "../../core/bus/mqtt-frames.ts";
+import { generate, type Packet as ServerPacket } from "mqtt-packet";
+import { frameAt } from "../../core/bus/mqtt-frames.ts";
 import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Semaphore } from "../../platform/async/semaphore.ts";
 import { nextTurn, pauseAtMost } from "../../platform/clock.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import { demand, MqttError, PACKET_BYTES_MAX, REASON, RETURN_CODES } from "./protocol.ts";
+import type { Traffic } from "./figures.ts";
+import { Outlet } from "./outlet.ts";
+import { type Delivery, encodePublishHead, type Packet, PacketParser } from "./packets.ts";
+import { demand, LARGE_BYTES, type Message, MqttError, REASON, RETURN_CODES } from "./protocol.ts";
+import type { Stage } from "./quotas.ts";
 
-/** The time limit for sending CONNECT, and the most bytes that a client may send before it is accepted. */
+/** The time limit for sending CONNECT, and its size limit. */
 const [CONNECT_MS, CONNECT_BYTES_MAX] = [10_000, 16 * 1024];
 /** How long a closing connection stays open, so that the client can read the last packet. */
 const CLOSE_MS = 1_000;
-/** The connection yields to other work, including Raft, after this many packets. */
-const PACKETS_AT_ONCE = 64;
+/** The connection yields to other work, including Raft, after packets of this cost. */
+const COST_AT_ONCE = 64;
 /** For the rate limit, this many bytes count as one more packet. */
 export const BYTES_PER_PACKET = 512;
-/** The connection stops reading while this much output is waiting for the client, because most incoming packets cause more output. */
-const UNREAD_BYTES_MAX = 1024 * 1024;
+/** The connection stops reading while this much more than one packet waits for the client, because most incoming packets cause output. */
+const UNREAD_BYTES_MAX = 512 * 1024;
 /** The approximate memory overhead of each write that waits in the socket. It is many times the size of a small packet. */
 const WRITE_BYTES = 150;
+/** A smaller payload is copied into its packet, which is cheaper than a second write. */
+const COPIED_BYTES_MAX = 4_096;
+/** Ends the loop that reads packets. */
+const ENDED = new Error("The client has closed the connection.");
 
 export interface ConnectionOptions {
   /** The connection closes the scope when it ends. */
@@ -25,124 +34,105 @@ export interface ConnectionOptions {
   readonly socket: Duplex;
   /** Counts packets against the rate limit of the client's address. Returns how many milliseconds the connection must pause. */
   readonly charge: (packets: number) => number;
+  readonly onAccepted: () => void;
+  /** The largest packet that the client may send. */
+  readonly packetBytesMax: number;
+  readonly traffic: Traffic;
 }
 
+type Handler = (packet: Packet) => Promise<void> | undefined;
+
 /** Reads and writes the packets of one network connection, and enforces its limits and timeouts. Sessions are handled by `Client`. */
-export class Connection {
-  /** The protocol level: 4 for MQTT 3.1.1, or 5. */
-  version = 4;
+export class Connection extends Outlet {
   /** The largest packet that the client accepts. */
-  packetBytesMax = Infinity;
+  sentBytesMax = Infinity;
+  readonly receivedBytesMax: number;
   /** The reason why the connection ended, once it has. It is null after a DISCONNECT, or if the network failed. */
   error: MqttError | null = null;
   readonly #options: ConnectionOptions;
+  readonly #parser = new PacketParser();
+  readonly #chunks: AsyncIterableIterator<Buffer>;
   readonly #timer: Timeout;
-  readonly #waiting = new Set<() => void>();
-  #isAccepted = false;
+  /** Returns the semaphores that limit the large packets of the client's token. Null until the client is accepted. */
+  #turns: ((stage: Stage) => Semaphore) | null = null;
+  /** The bytes that have been read but not parsed. */
+  #input: Buffer = Buffer.alloc(0);
+  /** The cost of the input that has not been counted against the rate limit yet. */
+  #cost = 0;
   #unfinishedWrites = 0;
   /** The time of the client's last packet. Null while this agent is handling packets, so that its delays do not count as client silence. */
   #heardMs: number | null;
 
   constructor(options: ConnectionOptions) {
     const { scope, socket } = options;
+    super(scope);
     this.#options = options;
+    this.receivedBytesMax = options.packetBytesMax;
+    this.#chunks = socket.iterator({ destroyOnReturn: false });
     this.#timer = scope.timeout();
     this.#heardMs = scope.clock.nowMs();
     this.#expectWithin(CONNECT_MS);
     socket.on("error", () => undefined).once("close", () => this.changed());
   }
 
-  get signal(): AbortSignal {
-    return this.#options.scope.signal;
+  /** See `PacketParser.version`. */
+  get version(): number {
+    return this.#parser.version;
   }
 
-  /** The memory used by output that the client has not read yet. */
   get backlogBytes(): number {
     return this.#options.socket.writableLength + this.#unfinishedWrites * WRITE_BYTES;
   }
 
-  /** Passes each packet to `handle`, and pauses reading until `handle` has finished. Resolves when the connection has ended. */
-  async serve(handle: (packet: Packet) => Promise<void> | undefined): Promise<void> {
-    const { socket, scope } = this.#options;
-    const [guard, packets] = [new FrameGuard(PACKET_BYTES_MAX), [] as (Packet | Error)[]];
-    const reader = parser()
-      .on("packet", (packet) => packets.push(packet))
-      .on("error", (error) => packets.push(error));
-    let unacceptedBytes = 0;
+  /** Passes each packet to `handle`, and pauses reading until `handle` has finished. Resolves when the socket has closed. */
+  async serve(handle: Handler): Promise<void> {
     try {
-      for await (const chunk of socket.iterator({ destroyOnReturn: false })) {
-        for (let rest = guard.join(chunk); rest.length > 0; ) {
-          const taken = guard.take(rest, PACKETS_AT_ONCE);
-          demand(taken !== null, "tooLarge", `A packet exceeds the limit of ${PACKET_BYTES_MAX} bytes.`);
-          reader.parse(rest.subarray(0, taken));
-          rest = rest.subarray(taken);
-          let cost = taken / BYTES_PER_PACKET;
-          this.#heardMs = packets.length > 0 ? null : this.#heardMs;
-          for (const packet of packets.splice(0)) {
-            if (scope.isClosed) return;
-            if (packet instanceof Error) throw toMqttError(packet);
-            // Charge little for a PUBACK, because a subscriber cannot choose how many messages it must acknowledge.
-            cost += packet.cmd === "puback" ? 0.1 : 1;
-            const pending = handle(packet);
-            if (pending) await pending;
-          }
-          unacceptedBytes += this.#isAccepted ? 0 : taken;
-          demand(unacceptedBytes <= CONNECT_BYTES_MAX, "tooLarge", "The CONNECT packet is too large.");
-          this.changed();
-          await this.spend(cost);
-          this.#heardMs ??= scope.clock.nowMs();
-          await this.until(() => this.backlogBytes < UNREAD_BYTES_MAX || socket.destroyed);
-          if (scope.isClosed) return;
-        }
+      while (!this.scope.isClosed) {
+        const pending = this.#next(handle);
+        if (pending) await pending;
+        if (this.#cost >= COST_AT_ONCE) await this.#breathe();
       }
-      this.close();
     } catch (error) {
-      this.close(socket.destroyed && !(error instanceof MqttError) ? undefined : error);
+      const hasEnded = error === ENDED || (this.#options.socket.destroyed && !(error instanceof MqttError));
+      this.close(hasEnded ? undefined : error);
     }
+    // Keep reading. Closing a socket that has unread data would reset it, and the client might lose the reason.
+    await this.#chunks.return?.();
+    this.#options.socket.resume();
   }
 
   /** Call this after a successful CONNACK. From then on, 1.5 keep-alive intervals of silence end the connection [MQTT-3.1.2-24]. */
-  accept(keepAliveS: number): void {
-    this.#isAccepted = true;
+  accept(keepAliveS: number, turns: (stage: Stage) => Semaphore): void {
+    this.#turns = turns;
+    this.changed();
+    this.#options.onAccepted();
     if (keepAliveS > 0) this.#expectWithin(1_500 * keepAliveS);
     else this.#timer.cancel();
   }
 
+  /** Like `inTurn`, for a large WebSocket message, which is buffered before this class sees it. It waits until the client is accepted. */
+  async whileFraming(work: () => Promise<void>): Promise<void> {
+    await this.until(() => this.#turns !== null);
+    if (this.#turns !== null) await this.inTurn(this.#turns("framing"), work);
+  }
+
   /** Sends a packet. Returns false, and sends nothing, if the packet is larger than the client accepts [MQTT5-3.1.2-24]. */
-  send(packet: Packet): boolean {
-    const { socket } = this.#options;
-    const bytes = generate(packet, { protocolVersion: this.version });
-    if (bytes.length > this.packetBytesMax) return false;
-    if (!socket.writable) return true;
-    // Send all packets of this tick with one system call.
-    if (socket.writableCorked === 0) {
-      socket.cork();
-      process.nextTick(() => socket.uncork());
-    }
-    this.#unfinishedWrites++;
-    socket.write(bytes, this.#onWritten);
-    return true;
+  send(packet: ServerPacket): boolean {
+    return this.#write([generate(packet, { protocolVersion: this.version })]);
   }
 
-  readonly #onWritten = (): void => {
-    if (--this.#unfinishedWrites === 0) this.changed();
-  };
-
-  /** Resolves once `isMet` returns true or the connection has ended. Call `changed` whenever `isMet` may have become true. */
-  async until(isMet: () => boolean): Promise<void> {
-    while (!isMet() && !this.signal.aborted) await new Promise<void>((resolve) => this.#waiting.add(resolve));
+  publish(message: Message, delivery: Delivery): boolean {
+    const parts = [encodePublishHead(message, delivery, this.version), message.payload];
+    const isSent = this.#write(message.payload.length > COPIED_BYTES_MAX ? parts : [Buffer.concat(parts)]);
+    this.#options.traffic.published.sent += Number(isSent);
+    return isSent;
   }
 
-  changed(): void {
-    for (const wake of this.#waiting) wake();
-    this.#waiting.clear();
+  /** Counts packets against the client's rate limit. The connection pauses for them before it reads on. */
+  charge(packets: number): void {
+    this.#cost += packets;
   }
 
-  chargeBytes(bytes: number): void {
-    if (bytes > 0) this.#options.charge(bytes / BYTES_PER_PACKET);
-  }
-
-  /** Counts packets against the client's rate limit, and resolves when the client may continue. */
   spend(packets: number): Promise<void> {
     const { scope, charge } = this.#options;
     const waitMs = charge(packets);
@@ -156,17 +146,97 @@ export class Connection {
     this.error = error === undefined ? null : toMqttError(error);
     if (this.error !== null) this.#sendReason(this.error);
     void scope.close();
-    this.changed();
     const timer = scope.clock.setTimer(CLOSE_MS, () => socket.destroy());
-    // Keep reading. Closing a socket that has unread data would reset it, and the client might lose the reason.
-    socket
-      .once("close", () => timer.cancel())
-      .end()
-      .resume();
+    socket.once("close", () => timer.cancel()).end();
   }
 
+  /** Handles the next packet, or reads more input. Returns no promise if it is done, which is the usual case in a burst. */
+  #next(handle: Handler): Promise<void> | undefined {
+    const frame = frameAt(this.#input, 0);
+    if (frame === null) return this.#fill(this.#input.length + 1);
+    const { headBytes, remainingLength, isMalformed } = frame;
+    // [MQTT5-1.5.5-1]
+    const isPadded = this.version === 5 && headBytes > 2 && this.#input[headBytes - 1] === 0;
+    demand(!isMalformed && !isPadded, "malformed", "The length of a packet is invalid.");
+    const [size, turns] = [headBytes + remainingLength, this.#turns];
+    const sizeMax = turns === null ? CONNECT_BYTES_MAX : this.receivedBytesMax;
+    demand(size <= sizeMax, "tooLarge", `A packet exceeds the limit of ${sizeMax} bytes.`);
+    if (size <= this.#input.length) return this.#handle(headBytes, size, handle);
+    if (size <= LARGE_BYTES || turns === null) return this.#fill(size);
+    this.#heardMs = null;
+    return this.inTurn(turns("sending"), async () => {
+      await this.#fill(size);
+      if (!this.scope.isClosed) await this.#handle(headBytes, size, handle);
+    });
+  }
+
+  #handle(headBytes: number, size: number, handle: Handler): Promise<void> | undefined {
+    const { packets, published } = this.#options.traffic;
+    const input = this.#input;
+    this.#input = input.subarray(size);
+    this.#heardMs = null;
+    const packet = this.#parser.parse(input.readUInt8(0), input.subarray(headBytes, size));
+    packets.received += 1;
+    published.received += Number(packet.kind === "publish");
+    // Charge little for a PUBACK, because a subscriber cannot choose how many messages it must acknowledge.
+    this.#cost += packet.kind === "puback" ? 0.1 : 1;
+    return handle(packet);
+  }
+
+  /** Reads until the input has `size` bytes. */
+  async #fill(size: number): Promise<void> {
+    // Copy into one buffer, because a packet may arrive byte by byte. That also frees the chunk of which the input was a part.
+    const input = Buffer.allocUnsafe(size);
+    let length = this.#input.copy(input);
+    this.#input = Buffer.alloc(0);
+    while (length < size) {
+      await this.#breathe();
+      this.#heardMs ??= this.scope.clock.nowMs();
+      const { value: chunk, done } = await this.#chunks.next();
+      if (done || this.scope.isClosed) throw ENDED;
+      // A large packet may take longer than the keep-alive interval.
+      if (this.#turns !== null) this.#heardMs = null;
+      this.#options.traffic.bytes.received += chunk.length;
+      this.#cost += 0.1 + chunk.length / BYTES_PER_PACKET;
+      if (length + chunk.length < size) chunk.copy(input, length);
+      else this.#input = length === 0 ? chunk : Buffer.concat([input.subarray(0, length), chunk]);
+      length += chunk.length;
+    }
+  }
+
+  /** Lets other work run, and waits until the client is within its rate limit and has read most of its output. */
+  async #breathe(): Promise<void> {
+    const [cost, { socket }] = [this.#cost, this.#options];
+    this.#cost = 0;
+    this.changed();
+    await this.spend(cost);
+    this.#heardMs ??= this.scope.clock.nowMs();
+    await this.until(() => this.backlogBytes < this.receivedBytesMax + UNREAD_BYTES_MAX || socket.destroyed);
+  }
+
+  #write(parts: readonly Uint8Array[]): boolean {
+    const { socket, traffic } = this.#options;
+    const size = parts.reduce((sum, { length }) => sum + length, 0);
+    if (size > this.sentBytesMax) return false;
+    if (!socket.writable) return true;
+    // Send all packets of this tick with one system call.
+    if (socket.writableCorked === 0) {
+      socket.cork();
+      process.nextTick(() => socket.uncork());
+    }
+    this.#unfinishedWrites += parts.length;
+    for (const part of parts) socket.write(part, this.#onWritten);
+    traffic.packets.sent += 1;
+    traffic.bytes.sent += size;
+    return true;
+  }
+
+  readonly #onWritten = (): void => {
+    if (--this.#unfinishedWrites === 0) this.changed();
+  };
+
   #sendReason({ reason, message }: MqttError): void {
-    const [cmd, returnCode] = [this.#isAccepted ? "disconnect" : "connack", RETURN_CODES[reason]] as const;
+    const [cmd, returnCode] = [this.#turns ? "disconnect" : "connack", RETURN_CODES[reason]] as const;
     if (this.version < 5) {
       if (cmd === "connack" && returnCode) this.send({ cmd, sessionPresent: false, returnCode });
       return;
@@ -179,7 +249,7 @@ export class Connection {
   }
 
   #expectWithin(limitMs: number): void {
-    const { clock } = this.#options.scope;
+    const { clock } = this.scope;
     const check = (): void => {
       const leftMs = this.#heardMs === null ? limitMs : this.#heardMs + limitMs - clock.nowMs();
       if (leftMs > 0) this.#timer.set(leftMs, check);
@@ -189,13 +259,7 @@ export class Connection {
   }
 }
 
-/** Reports a cluster error as "unavailable". Any other unknown error is from the parser, which can throw errors as well as emit them. */
 function toMqttError(error: unknown): MqttError {
   if (error instanceof MqttError) return error;
-  if (isTrivetError(error)) return new MqttError("unavailable", error.message);
-  // [MQTT-3.1.2-2]
-  return new MqttError(
-    /protocol version/.test(messageOf(error)) ? "unsupportedVersion" : "malformed",
-    messageOf(error),
-  );
+  return new MqttError(isTrivetError(error) ? "unavailable" : "unspecified", messageOf(error));
 }

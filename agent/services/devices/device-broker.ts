@@ -1,11 +1,8 @@
-import type { Duplex } from "node:stream";
-import { isDeepStrictEqual } from "node:util";
+import { randomBytes } from "node:crypto";
 import { isLoopbackHost } from "../../core/config/setting-kind.ts";
 import type { Settings } from "../../core/config/settings.ts";
 import type { Service } from "../../core/membership/view/service.ts";
-import type { StreamService } from "../../core/replica/stream-service.ts";
-import { type AccessTokens, includesRole } from "../../core/security/access-tokens.ts";
-import type { StreamStep } from "../../core/store/data/stream.ts";
+import type { AccessTokens } from "../../core/security/access-tokens.ts";
 import type { CertificatePair } from "../../core/tls/sign-certificate.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Scope } from "../../platform/async/scope.ts";
@@ -15,28 +12,31 @@ import { REJECTED_LOGIN } from "../../platform/logger.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { Batcher } from "./batcher.ts";
-import { Client, type ClientOptions, type Grant } from "./client.ts";
+import { Boxes, type BoxesOptions, type News } from "./boxes.ts";
+import type { BrokerPresence } from "./brokers.ts";
+import { Client, type ClientContext } from "./client.ts";
 import { Connection } from "./connection.ts";
-import { FanOut, type FanOutOptions } from "./fan-out.ts";
-import { listenForDevices } from "./listener.ts";
-import { demand, MqttError, takenOver } from "./protocol.ts";
+import { FanOut } from "./fan-out.ts";
+import { FIGURES_MS, listFigures, Traffic } from "./figures.ts";
+import { type Arrival, listenForDevices } from "./listener.ts";
+import { type Grant, Logins } from "./logins.ts";
+import { type Message, MqttError, noticeOf, takenOver } from "./protocol.ts";
+import { Quotas } from "./quotas.ts";
 import { REFRESH_MS, type Session } from "./session.ts";
+import { SharedSubscriptions } from "./shared-subscriptions.ts";
 
 /** How long a stopping agent waits for the sessions' last positions to be saved. */
 const STOP_MS = 1_000;
-/** Extra lifetime for a session with a delayed will, because the will cannot be published once the session has expired. */
-const WILL_GRACE_MS = 60_000;
-/** The most connections and delayed wills together. Beyond this, a will is published without its delay. */
-const OWNERS_MAX = 4_000;
+/** For the rate limit, a wrong password counts as this many packets. By default, one address can then guess four times a second. */
+const GUESS_COST = 450;
 
 export interface DeviceBrokerOptions
   extends Pick<Context, "scope" | "clock" | "logger">,
-    Pick<FanOutOptions, "bus" | "clusterId">,
-    Pick<ClientOptions, "sentTopics"> {
+    Pick<BoxesOptions, "bus" | "nodeId" | "clusterId">,
+    Pick<ClientContext, "stream" | "sentTopics"> {
   readonly listen: ListenAddress;
-  readonly settings: Pick<Settings, "httpTokens" | "httpOrigins">;
+  readonly settings: Settings;
   readonly certificate: () => Promise<CertificatePair>;
-  readonly stream: StreamService;
   readonly access: AccessTokens;
 }
 
@@ -44,45 +44,41 @@ export interface DevicesReport {
   readonly url: string;
   /** The number of clients that are connected to this box. */
   readonly clients: number;
-}
-
-/** A will whose delay has not passed yet. The delay may be days long, so this object holds no reference to the connection. */
-interface DelayedWill extends Pick<Session, "name" | "owner">, Pick<Client, "password" | "grant"> {
-  readonly delayMs: number;
-  readonly address: string;
-  readonly step: StreamStep;
+  /** The limits that were reached lately, on any box. */
+  readonly problems: readonly string[];
 }
 
 /** The components tied to one cluster. They are replaced if this node changes clusters, since ids and sessions do not carry over. */
-interface Shared {
+interface Parts extends ClientContext {
   readonly clusterId: string | null;
+  readonly own: BoxesOptions["own"];
   readonly scope: Scope;
-  readonly batcher: Batcher;
-  readonly fanOut: FanOut;
 }
 
 /** The MQTT broker for devices and applications. Its messages and sessions are in the stream, so a client can continue on any box. */
 export class DeviceBroker implements Service {
   readonly #options: DeviceBrokerOptions;
-  /** The connected clients, each with its address. */
-  readonly #clients = new Map<Client, string>();
-  /** The owner of each session on this box, by session name. An owner is a connection or a delayed will, and `cancel` ends it. */
-  readonly #owners = new Map<string, { readonly owner: number; readonly cancel: () => void }>();
-  readonly #missed = { slow: 0, trimmed: 0 };
+  readonly #clients = new Set<Client>();
+  /** The client that owns each session on this box, by the session's name. */
+  readonly #owners = new Map<string, Client>();
+  readonly #traffic = new Traffic();
+  readonly #quotas: Quotas;
+  readonly #logins: Logins;
   readonly #warnings: RateLimiter;
-  #shared: Shared;
+  readonly #startedMs: number;
+  #parts: Parts;
+  #connections = 0;
+  /** Empty while the broker does not take clients. */
   #url = "";
 
   /** Rejects as `listenOn` does. */
   static async start(options: DeviceBrokerOptions): Promise<DeviceBroker> {
-    const { scope, listen, settings, logger } = options;
+    const { scope, listen, logger } = options;
     const broker = new DeviceBroker(options);
-    const accept = broker.#accept.bind(broker);
     const port = await listenForDevices({
       ...options,
       scope: scope.child(),
-      origins: settings.httpOrigins,
-      accept,
+      accept: broker.#accept.bind(broker),
     });
     scope.defer(() => broker.#stop());
     broker.#url = formatUrl("mqtt", listen.host, port);
@@ -93,187 +89,185 @@ export class DeviceBroker implements Service {
   private constructor(options: DeviceBrokerOptions) {
     const { scope, access, clock } = options;
     this.#options = { ...options, scope: scope.child() };
-    this.#shared = this.#share();
+    this.#quotas = new Quotas(options);
+    this.#logins = new Logins(access);
     this.#warnings = new RateLimiter(clock, { burst: 10, intervalMs: 60_000 });
+    this.#startedMs = clock.nowMs();
+    this.#parts = this.#assemble();
     access.onChanged(() => {
-      for (const [client, address] of this.#clients)
-        if (client.grant && this.#isRevoked(client, address))
-          disconnect(
-            client,
-            new MqttError("notAuthorized", "The access token has been revoked or changed, or has expired."),
-          );
+      for (const client of this.#clients) this.#checkToken(client);
     });
     scope.every(REFRESH_MS, () => {
-      for (const { subscriber } of this.#clients.keys()) subscriber?.save();
+      for (const each of [...this.#clients, this.#parts.shared]) each.save();
+    });
+    scope.every(FIGURES_MS, () => {
+      if (this.#clients.size > 0) for (const figure of this.#listFigures()) this.#parts.fanOut.offer(figure);
     });
   }
 
-  /** Announces this service with an empty object. Other boxes forward QoS 0 messages only to boxes that announce it. */
-  presence(): object {
-    return {};
+  /** Null once the agent is stopping, so that the other boxes need not wait for its end. */
+  presence(): BrokerPresence | null {
+    return this.#url === "" ? null : { ...this.#parts.own, problems: this.#quotas.problems };
   }
 
   status(): DevicesReport {
-    return { url: this.#url, clients: this.#clients.size };
+    return { url: this.#url, clients: this.#quotas.total("connections"), problems: this.problems() };
+  }
+
+  problems(): readonly string[] {
+    const all = [this.#quotas, ...this.#parts.boxes.others.values()].flatMap(({ problems }) => problems);
+    return [...new Set(all)].sort();
   }
 
   metrics(text: MetricsText): void {
-    text.gauge("trivet_mqtt_clients", "MQTT clients that are connected to this box.", this.#clients.size);
-    const missed = Object.entries(this.#missed).map(([reason, count]) => [{ reason }, count] as const);
+    text.gauge("trivet_mqtt_clients", "MQTT clients that are connected to this box.", this.status().clients);
     text.counter(
       "trivet_mqtt_missed_messages_total",
       "Messages that a client was too slow for (QoS 0), or that were trimmed unread.",
-      missed,
+      Object.entries(this.#traffic.missed).map(([reason, count]) => [{ reason }, count] as const),
     );
   }
 
   onStatus(): void {
-    if (this.#shared.clusterId === this.#options.clusterId()) return;
+    if (this.#parts.clusterId === this.#options.clusterId()) return;
     this.#disconnectAll("This box has moved to another cluster.");
-    void this.#shared.scope.close();
-    this.#owners.clear();
-    this.#shared = this.#share();
+    void this.#parts.scope.close();
+    this.#parts = this.#assemble();
   }
 
-  #share(): Shared {
-    const { stream, clusterId } = this.#options;
+  #assemble(): Parts {
+    const { stream, clock, nodeId, sentTopics, clusterId } = this.#options;
     const scope = this.#options.scope.child();
-    const onTaken = (name: string, owner: number): void => {
-      const old = this.#owners.get(name);
-      if (old !== undefined && old.owner < owner) old.cancel();
+    const own = { id: randomBytes(8).toString("base64url"), startedMs: Math.floor(clock.wallMs()) };
+    const onChanged = (hasCome: boolean): void => {
+      shared.onBoxesChanged();
+      // If this box was cut off, the leader may have published its clients' wills. Saving such a session fails, and its client reconnects.
+      if (hasCome) for (const client of this.#clients) if (client.willDelayMs !== null) client.save();
     };
-    return {
-      clusterId: clusterId(),
-      scope,
+    const context = {
+      ...{ scope, stream, clock, nodeId, sentTopics, quotas: this.#quotas },
       batcher: new Batcher(scope, stream),
-      fanOut: new FanOut({ ...this.#options, scope, onTaken }),
+      fanOut: new FanOut({ ...this.#options, scope }),
+      boxes: new Boxes({ ...this.#options, scope, own, onChanged, onNews: this.#onNews.bind(this) }),
+      figures: () => this.#listFigures(),
+      onMissed: this.#onMissed.bind(this),
     };
+    const shared = new SharedSubscriptions(context);
+    return { ...context, shared, own, clusterId: clusterId() };
   }
 
-  #accept(socket: Duplex, address: string, charge: (packets: number) => number): void {
+  #accept(arrival: Arrival): Connection {
+    const { address, charge } = arrival;
     this.onStatus();
-    const { scope, batcher, fanOut } = this.#shared;
-    const { stream, clock, sentTopics } = this.#options;
-    const connection = new Connection({ scope: scope.child(), socket, charge });
-    const client: Client = new Client(
-      {
-        stream,
-        clock,
-        sentTopics,
-        batcher,
-        fanOut,
-        authorize: (password) => this.#authorize(password, address),
-        onAccepted: (session) => this.#own(session, () => disconnect(client, takenOver())),
-        onMissed: (why, count, session) => {
-          this.#missed[why] += count;
-          if (why === "trimmed")
-            this.#warn(address, "An MQTT client has lost messages, because the stream was full.", {
-              session,
-              count,
-            });
-        },
-      },
+    const { scope, own } = this.#parts;
+    const { devicePacketBytes: packetBytesMax, httpTokens } = this.#options.settings;
+    const connection = new Connection({
+      ...arrival,
+      scope: scope.child(),
+      packetBytesMax,
+      traffic: this.#traffic,
+    });
+    const origin = {
+      address,
+      isTrusted: isLoopbackHost(address) && httpTokens === "off",
+      signal: connection.signal,
+    };
+    const client: Client = new Client(this.#parts, {
       connection,
-    );
-    this.#clients.set(client, address);
-    connection.signal.addEventListener("abort", () => this.#onClosed(client, address));
+      holder: { broker: own.id, connection: ++this.#connections },
+      authorize: (login) => this.#logins.check({ ...login, ...origin }),
+      admit: (grant, session) => this.#admit(grant, session),
+      onOpened: (session) => this.#own(client, session),
+    });
+    this.#clients.add(client);
+    connection.signal.addEventListener("abort", () => {
+      if (connection.error?.reason === "badPassword") charge(GUESS_COST);
+      this.#onClosed(client, address);
+    });
     scope.spawn(connection.serve((packet) => client.handle(packet)));
+    return connection;
   }
 
-  #authorize(password: string | null, address: string): Grant {
-    const { access, settings } = this.#options;
-    const isTrusted = isLoopbackHost(address) && settings.httpTokens === "off";
-    if (password === null && isTrusted) return { mayPublish: true, topics: null, token: null };
-    const token = password === null ? null : access.find(password);
-    demand(
-      token !== null,
-      password === null ? "notAuthorized" : "badPassword",
-      "The password must be a token from `trivet access create` or `trivet fleet token`.",
+  #admit({ account }: Grant, session: string): void {
+    // A device that has lost its connection must be able to come back before that connection has timed out.
+    if (this.#quotas.check("connections", account, 1))
+      this.#owners.get(session)?.connection.close(takenOver());
+    const error = this.#quotas.take("connections", account, 1);
+    if (error !== null) throw error;
+  }
+
+  #own(client: Client, { name, owner }: Session): void {
+    if (Number(this.#owners.get(name)?.session?.owner) > owner) client.connection.close(takenOver());
+    else this.#owners.set(name, client);
+    // The token may have been revoked while the client was logging in.
+    this.#checkToken(client);
+  }
+
+  #checkToken(client: Client): void {
+    if (client.grant === null || !this.#logins.isRevoked(client.grant)) return;
+    client.willDelayMs = null;
+    client.connection.close(
+      new MqttError("notAuthorized", "The access token has been revoked or changed, or has expired."),
     );
-    const { name, role, topics = null } = token;
-    demand(includesRole(role, "reader"), "notAuthorized", "The token needs the role reader or writer.");
-    const mayPublish = includesRole(role, "writer");
-    return { mayPublish, topics, token: mayPublish && topics === null ? null : name };
   }
 
-  /** True if the password no longer grants what it did when the client connected. Returns false if this node has not loaded the tokens yet. */
-  #isRevoked({ password, grant }: Pick<Client, "password" | "grant">, address: string): boolean {
-    try {
-      return !isDeepStrictEqual(this.#authorize(password, address), grant);
-    } catch (error) {
-      return error instanceof MqttError;
+  #onNews(from: string, news: News): void {
+    if (news.kind === "message")
+      this.#parts.fanOut.offer({ ...news, id: 0, atMs: this.#options.clock.wallMs() });
+    else if (news.kind !== "taken") this.#parts.shared.onNews(from, news);
+    else {
+      const client = this.#owners.get(news.name);
+      if (Number(client?.session?.owner) < news.owner) client?.connection.close(takenOver());
     }
   }
 
-  /** Records the session's new owner, and closes any older connection to that session, on this box or another [MQTT-3.1.4-2]. */
-  #own({ name, owner }: Session, cancel: () => void): void {
-    this.#shared.fanOut.broadcast({ kind: "taken", name, owner });
-    if ((this.#owners.get(name)?.owner ?? 0) > owner) cancel();
-    else this.#owners.set(name, { owner, cancel });
+  #onMissed(why: keyof Traffic["missed"], count: number, session: string): void {
+    this.#traffic.missed[why] += count;
+    if (why === "trimmed")
+      this.#warn("", "An MQTT client has lost messages, because the stream was full.", { session, count });
   }
 
   #onClosed(client: Client, address: string): void {
-    const { session, subscriber, will, password } = client;
+    const { session, grant } = client;
     const { error } = client.connection;
     this.#clients.delete(client);
-    subscriber?.close();
-    if (session === null && (error?.reason === "badPassword" || error?.reason === "notAuthorized"))
+    if (session !== null && this.#owners.get(session.name) === client) this.#owners.delete(session.name);
+    if (grant !== null) this.#quotas.giveBack("connections", grant.account, 1);
+    else if (error?.reason === "badPassword" || error?.reason === "notAuthorized")
       this.#options.logger.log("audit", REJECTED_LOGIN, { service: "mqtt", from: address });
     if (error !== null && error.reason !== "shuttingDown")
-      this.#warn(address, "Disconnected an MQTT client.", { session: session?.name, reason: error });
-    if (session === null) return;
-    const { name, owner, expiryMs } = session;
-    const isOwner = this.#owners.get(name)?.owner === owner;
-    if (isOwner) this.#owners.delete(name);
-    // The will is due after its delay, or when the session ends [MQTT5-3.1.2-8].
-    const delayMs = this.#owners.size < OWNERS_MAX ? Math.min(will?.delayMs ?? 0, expiryMs) : 0;
-    if (will === null || delayMs === 0 || !isOwner) session.end(expiryMs, will?.message);
-    else {
-      session.end(expiryMs + WILL_GRACE_MS);
-      this.#publishLater({
-        name,
-        owner,
-        delayMs,
-        password,
-        grant: client.grant,
-        address,
-        step: session.willStep(expiryMs - delayMs, will.message),
-      });
-    }
+      this.#warn(address, "Disconnected an MQTT client.", { address, session: session?.name, reason: error });
+    client.end();
   }
 
-  #publishLater({ name, owner, delayMs, address, step, ...login }: DelayedWill): void {
-    const { scope, batcher } = this.#shared;
-    const timeout = scope.timeout();
-    const cancel = (): void => {
-      timeout.cancel();
-      this.#owners.delete(name);
-    };
-    this.#owners.set(name, { owner, cancel });
-    timeout.set(delayMs, () => {
-      cancel();
-      if (!this.#isRevoked(login, address)) batcher.add({ take: () => ({ step, settle: () => undefined }) });
+  #listFigures(): readonly Message[] {
+    const { clock } = this.#options;
+    const figures = listFigures(this.#traffic, {
+      clients: this.#quotas.total("connections"),
+      subscriptions: this.#parts.fanOut.count,
+      uptimeMs: clock.nowMs() - this.#startedMs,
     });
+    return figures.map(([topic, payload]) => noticeOf(topic, payload, Math.floor(clock.wallMs())));
   }
 
   #disconnectAll(why: string): void {
-    for (const client of this.#clients.keys()) disconnect(client, new MqttError("shuttingDown", why));
+    for (const { connection } of this.#clients) connection.close(new MqttError("shuttingDown", why));
+    this.#parts.shared.close();
   }
 
   async #stop(): Promise<void> {
     const { clock, scope } = this.#options;
+    const { batcher, boxes } = this.#parts;
+    this.#url = "";
+    // Give up the wills first, so that a client that connects to another box does not wait for this one.
+    if ([...this.#clients].some(({ willDelayMs }) => willDelayMs !== null))
+      void batcher.write({ kind: "sweep", brokers: boxes.ids.slice(1), revoked: [] });
     this.#disconnectAll("This box is stopping. Connect to another.");
-    await Promise.race([this.#shared.batcher.drain(), pauseAtMost(clock, STOP_MS, scope.signal)]);
+    await Promise.race([batcher.drain(), pauseAtMost(clock, STOP_MS, scope.signal)]);
   }
 
-  /** Logs a warning, with a rate limit for each address: a burst of ten, then one a minute. */
-  #warn(address: string, message: string, fields: object): void {
-    if (this.#warnings.allows(address)) this.#options.logger.log("warn", message, { address, ...fields });
+  /** Logs a warning, with a rate limit for each subject: a burst of ten, then one a minute. */
+  #warn(subject: string, message: string, fields: Readonly<Record<string, unknown>>): void {
+    if (this.#warnings.allows(subject)) this.#options.logger.log("warn", message, fields);
   }
-}
-
-/** Closes a connection and drops its will. The client is probably alive, and the will could overwrite what it publishes on another box. */
-function disconnect(client: Client, error: MqttError): void {
-  client.will = null;
-  client.connection.close(error);
 }

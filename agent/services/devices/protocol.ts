@@ -1,13 +1,11 @@
-import type { IPublishPacket, UserProperties } from "mqtt-packet";
 import { isTopicFilter } from "../../core/replica/topic-filter.ts";
-import { bool, bytes, convert, list, optional, struct, text, uint, where } from "../../platform/codec.ts";
+import { bool, bytes, optional, struct, text, uint } from "../../platform/codec.ts";
 
 /** Citations such as [MQTT-3.3.2-2] refer to the MQTT 3.1.1 specification. Those such as [MQTT5-3.3.2-4] refer to MQTT 5.0. */
 
-export const PACKET_BYTES_MAX = 256 * 1024;
 const [TOPIC_BYTES_MAX, TOPIC_LEVELS_MAX] = [1_024, 32];
-/** User properties are encoded again for each subscriber, so thousands of them would block the event loop. */
-const USER_PROPERTIES_MAX = 32;
+/** A packet above this size is large. A token's clients have only a few of those in memory at a time: see `Outlet.inTurn`. */
+export const LARGE_BYTES = 64 * 1024;
 
 /** The reason codes of MQTT 5 (2.4). */
 export const REASON = {
@@ -32,7 +30,6 @@ export const REASON = {
   badTopicAlias: 0x94,
   tooLarge: 0x95,
   quotaExceeded: 0x97,
-  noSharedSubscriptions: 0x9e,
 } as const;
 export type Reason = keyof typeof REASON;
 
@@ -65,23 +62,20 @@ export function demand(isMet: boolean, reason: Reason, message: string): asserts
   if (!isMet) throw new MqttError(reason, message);
 }
 
-/** False if the text has a NUL [MQTT-1.5.3-2] or had invalid UTF-8 [MQTT-1.5.3-1]. The parser replaces invalid bytes with U+FFFD. */
-export function isMqttText(found: string): boolean {
-  return !/[\0\uFFFD]/.test(found);
+/** True unless a topic or a filter is longer or deeper than this broker allows. */
+export function isWithinLimits(topic: string): boolean {
+  return Buffer.byteLength(topic) <= TOPIC_BYTES_MAX && topic.split("/").length <= TOPIC_LEVELS_MAX;
 }
 
-export function isFilter(filter: string): boolean {
-  const fits = Buffer.byteLength(filter) <= TOPIC_BYTES_MAX && filter.split("/").length <= TOPIC_LEVELS_MAX;
-  return fits && isMqttText(filter) && isTopicFilter(filter);
+/** Returns the topic filter of a shared subscription, `$share/GROUP/FILTER`, or null for any other subscription. */
+export function sharedFilterOf(filter: string): string | null {
+  return /^\$share\/[^/+#]+\/(.+)$/s.exec(filter)?.[1] ?? null;
 }
 
-/** A topic has no wildcards [MQTT-3.3.2-2]. */
-export function isTopic(topic: string): boolean {
-  return !/[+#]/.test(topic) && isFilter(topic);
+/** [MQTT5-4.8.2-1], [MQTT5-4.8.2-2] */
+export function isSubscription(filter: string): boolean {
+  return isTopicFilter(filter) && (!filter.startsWith("$share/") || sharedFilterOf(filter) !== null);
 }
-
-/** The properties that are forwarded to subscribers (MQTT 5, 3.3.2.3). Only the expiry changes on the way, because it counts down. */
-type Properties = Omit<NonNullable<IPublishPacket["properties"]>, "topicAlias" | "subscriptionIdentifier">;
 
 /** A message's metadata, which the stream stores in the message's `details` field. */
 export interface Details {
@@ -91,43 +85,20 @@ export interface Details {
   readonly isDelivered: boolean;
   /** The name of the publisher's session if that session has a No Local subscription; otherwise "". */
   readonly from: string;
-  readonly properties?: Properties | undefined;
+  /** MQTT 5's Message Expiry Interval. It is not among the `properties`, because it counts down. */
+  readonly lifeS?: number | undefined;
+  /** The properties that subscribers get (MQTT 5, 3.3.2.3), as the publisher has encoded them. */
+  readonly properties?: Uint8Array | undefined;
 }
 
-const mqttText = where(text, "valid text", isMqttText);
-const userProperties = convert<UserProperties, readonly (readonly string[])[]>(
-  list(list(mqttText)),
-  (pairs) => Object.entries(pairs).map(([name, values]) => [name, values].flat()),
-  (pairs) => Object.fromEntries(pairs.map(([name, ...values]) => [name, values])),
-);
-
-const DETAILS = struct<Details>({
+export const DETAILS = struct<Details>({
   qos: uint,
   isRetained: bool,
   isDelivered: bool,
   from: text,
-  properties: optional(
-    struct<Properties>({
-      payloadFormatIndicator: optional(bool),
-      messageExpiryInterval: optional(uint),
-      contentType: optional(mqttText),
-      responseTopic: optional(where(text, "a topic", isTopic)),
-      correlationData: optional(convert<Buffer, Uint8Array>(bytes, (data) => data, Buffer.from)),
-      userProperties: optional(userProperties),
-    }),
-  ),
+  lifeS: optional(uint),
+  properties: optional(bytes),
 });
-
-/** Throws an `MqttError` if there are too many properties, or if one is repeated or invalid. The parser checks none of this. */
-export function encodeDetails(details: Details): Buffer {
-  const count = Object.values(details.properties?.userProperties ?? {}).flat().length;
-  demand(count <= USER_PROPERTIES_MAX, "quotaExceeded", "The message has too many user properties.");
-  try {
-    return Buffer.from(DETAILS.encode(details));
-  } catch {
-    throw new MqttError("protocolError", "A property of the message is invalid or repeated.");
-  }
-}
 
 const ROW_CHANGE: Details = { qos: 1, isRetained: false, isDelivered: false, from: "" };
 
@@ -152,4 +123,14 @@ export function withDetails(stored: Omit<Message, keyof Details>): Message {
     details,
     ...(details.length === 0 ? ROW_CHANGE : DETAILS.decode(details)),
   };
+}
+
+/** Returns a QoS 0 message of the broker's own, which is not in the stream. */
+export function noticeOf(topic: string, payload: string, atMs: number): Message {
+  const details = DETAILS.encode({ ...ROW_CHANGE, qos: 0 });
+  return withDetails({ id: 0, atMs, topic, payload: Buffer.from(payload), details });
+}
+
+export function sizeOf({ topic, payload, details }: Pick<Message, "topic" | "payload" | "details">): number {
+  return topic.length + payload.length + details.length;
 }

@@ -1,9 +1,20 @@
-import type { StepResult, StreamService } from "../../core/replica/stream-service.ts";
-import type { NewMessage, ReaderUpdate, StreamStep } from "../../core/store/data/stream.ts";
+import type { StreamService } from "../../core/replica/stream-service.ts";
+import type {
+  Account,
+  Exceeded,
+  NewMessage,
+  ReaderUpdate,
+  StepResult,
+  Will,
+} from "../../core/store/data/stream.ts";
+import { type Clock, pause } from "../../platform/clock.ts";
 import { bool, list, struct, text, uint } from "../../platform/codec.ts";
-import { messageOf } from "../../platform/trivet-error.ts";
-import { type Batcher, sizeOf, type Writer } from "./batcher.ts";
-import { MqttError, takenOver } from "./protocol.ts";
+import { errorTraits } from "../../platform/errors.ts";
+import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import type { Batcher, Writer } from "./batcher.ts";
+import type { Boxes } from "./boxes.ts";
+import { MqttError, sizeOf, takenOver } from "./protocol.ts";
+import type { Quotas } from "./quotas.ts";
 
 /** A connected session is saved this often. A save extends its life only by its expiry plus `GRACE_MS`, so it expires if its box dies. */
 export const REFRESH_MS = 20 * 60_000;
@@ -13,6 +24,8 @@ const NOWHERE = Number.MAX_SAFE_INTEGER;
 /** The connection stops reading while this many changes or bytes are queued. `QUEUED_MAX` is also sent as MQTT 5's Receive Maximum. */
 export const QUEUED_MAX = 64;
 const QUEUED_BYTES_MAX = 64 * 1024;
+/** The pauses while a session's previous connection releases its will. After the last one, its box counts as dead, and the will is dropped. */
+const HELD_PAUSES_MS = [5, 20, 50, 100, 300, 500, 1_000, 1_000];
 export const READ_OPTIONS = { level: "linearizable", timeoutMs: 10_000 } as const;
 
 export interface Subscription {
@@ -31,6 +44,13 @@ interface State {
   readonly subscriptions: readonly Subscription[];
   readonly received: readonly number[];
   readonly sent: number;
+  readonly keepers: readonly Keeper[];
+}
+
+/** A member's session that keeps a shared subscription alive. `key` is a hash of its name, and `untilMs` the Unix time of its expiry. */
+interface Keeper {
+  readonly key: number;
+  readonly untilMs: number;
 }
 
 const STATE = struct<State>({
@@ -46,28 +66,42 @@ const STATE = struct<State>({
   ),
   received: list(uint),
   sent: uint,
+  keepers: list(struct<Keeper>({ key: uint, untilMs: uint })),
 });
-const NEW_STATE: State = { subscriptions: [], received: [], sent: 0 };
+const NEW_STATE: State = { subscriptions: [], received: [], sent: 0, keepers: [] };
+
+export interface SessionContext {
+  readonly batcher: Batcher;
+  readonly stream: StreamService;
+  readonly boxes: Boxes;
+  readonly quotas: Quotas;
+  readonly clock: Clock;
+}
 
 interface SessionOptions {
-  readonly batcher: Batcher;
-  readonly stream: Pick<StreamService, "reader">;
   /** The session's name, under which the stream stores it as a `StreamReader`. */
   readonly name: string;
+  readonly account: Account;
   readonly isClean: boolean;
   readonly expiryMs: number;
-  /** Called when the batcher takes the queued changes. `stateBytes` is the size of the session state that is written with them. */
-  readonly onDrained: (stateBytes: number) => void;
+  readonly will?: Will | undefined;
+  /** Called when `isFull` or `isStoring` may have changed. `stateBytes` is the size of the session state that is being written. */
+  readonly onProgress: (stateBytes: number) => void;
   /** Called if storing a change fails while the client waits for it, or if a newer connection has taken over the session. */
   readonly onFailed: (error: MqttError) => void;
 }
 
-interface Change {
+export interface Change {
   readonly message?: NewMessage | undefined;
   /** True if the change has modified `subscriptions` or `received`. */
   readonly hasState?: boolean;
-  /** Called after the commit, in the order of the changes. A change without this callback may be lost silently. */
+  /** Called after the commit, in the order of the changes. A change without this callback may be lost. */
   readonly onStored?: (() => void) | undefined;
+  /**
+   * Called if a limit refuses the message, and returns the change that takes its place. Without this, the session fails instead. For a
+   * change without `onStored`, it is also called if the write has failed.
+   */
+  readonly otherwise?: (() => Change) | undefined;
 }
 
 /**
@@ -76,6 +110,7 @@ interface Change {
  */
 export class Session implements Writer {
   readonly name: string;
+  readonly account: Account;
   readonly owner: number;
   /** True if the session was resumed from an earlier connection (MQTT's Session Present). */
   readonly isPresent: boolean;
@@ -87,93 +122,100 @@ export class Session implements Writer {
   /** The id up to which the client has confirmed all messages. It means nothing while there is no subscription. */
   position: number;
   expiryMs: number;
+  /** Empty unless this is the session of a shared subscription. */
+  keepers: readonly Keeper[];
+  readonly #context: SessionContext;
   readonly #options: SessionOptions;
   #queue: Change[] = [];
   #queuedBytes = 0;
   #isStateChanged: boolean;
   #isSaveDue: boolean;
+  #isWritingMessages = false;
   #hasFailed = false;
   /** How long the session is kept after its connection has ended. Null while it is connected. */
   #lifeMs: number | null = null;
 
   /** Opens or resumes the session, and takes it over from any other connection. Rejects with an `MqttError`. */
-  static async open(options: SessionOptions): Promise<Session> {
-    const { batcher, stream, name, isClean: isFresh, expiryMs } = options;
-    const state = expiryMs > 0 ? STATE.encode(NEW_STATE) : undefined;
-    const step = {
-      kind: "open",
-      name,
-      isFresh,
-      position: NOWHERE,
-      lifeMs: expiryMs + GRACE_MS,
-      state,
-    } as const;
-    const result = await new Promise<StepResult | Error>((settle) =>
-      batcher.add({ take: () => ({ step, settle }) }),
-    );
-    if (result instanceof Error) throw unavailable(result);
-    if (result.outcome === "done") return new Session(options, result.owner, null, NOWHERE);
-    const reader = await stream
-      .reader(name, READ_OPTIONS)
-      .catch((error: unknown) => Promise.reject(unavailable(error)));
-    // If a box dies, sessions that should have ended with their connections remain in the store. Their state is empty, so they are not
-    // resumed [MQTT-3.1.2-6].
-    return new Session(
-      options,
-      result.owner,
-      reader && STATE.tryDecode(reader.state),
-      reader?.position ?? NOWHERE,
-    );
+  static async open(context: SessionContext, options: SessionOptions): Promise<Session> {
+    const { batcher, stream, quotas } = context;
+    const { name, account, will } = options;
+    let isOpen = false;
+    try {
+      const { outcome, owner, exceeded } = await takeOver(context, options);
+      isOpen = true;
+      if (exceeded !== null) quotas.report(account, exceeded);
+      const reader = outcome === "done" ? null : await stream.reader(name, READ_OPTIONS);
+      // If a box dies, sessions that should have ended with their connections remain in the store. Their state is empty, so they are not
+      // resumed [MQTT-3.1.2-6].
+      const state = reader && STATE.tryDecode(reader.state);
+      return new Session(context, options, owner, state, reader?.position ?? NOWHERE);
+    } catch (error) {
+      // If the will was stored, it has replaced that of the client's previous connection, and nobody else would release it.
+      const mayBeOpen = isOpen || !isTrivetError(error) || errorTraits(error.code).outcome === "unknown";
+      if (will && mayBeOpen) releaseWill(batcher, name, will, 0);
+      throw unavailable(error);
+    }
   }
 
-  private constructor(options: SessionOptions, owner: number, stored: State | null, position: number) {
-    const { subscriptions, received, sent } = stored ?? NEW_STATE;
+  private constructor(
+    context: SessionContext,
+    options: SessionOptions,
+    owner: number,
+    stored: State | null,
+    position: number,
+  ) {
+    const { subscriptions, received, sent, keepers } = stored ?? NEW_STATE;
+    this.#context = context;
     this.#options = options;
     this.name = options.name;
+    this.account = options.account;
     this.expiryMs = options.expiryMs;
     this.owner = owner;
     this.isPresent = stored !== null;
     this.subscriptions = new Map(subscriptions.map((each) => [each.filter, each]));
     this.received = new Set(received);
     this.sent = sent;
+    this.keepers = keepers;
     this.position = position;
     this.#isStateChanged = stored === null;
     // If a resumed session now ends with its connection, erase the stored state, so that no later connection can resume it.
     this.#isSaveDue = stored !== null && this.expiryMs === 0;
-    if (this.#isSaveDue) options.batcher.add(this);
+    if (this.#isSaveDue) context.batcher.add(this);
   }
 
   get isFull(): boolean {
     return this.#queue.length >= QUEUED_MAX || this.#queuedBytes >= QUEUED_BYTES_MAX;
   }
 
+  /** True while any of the client's messages are on their way to the store. */
+  get isStoring(): boolean {
+    return this.#isWritingMessages || this.#queuedBytes > 0;
+  }
+
   write(change: Change): void {
     this.#queue.push(change);
     this.#queuedBytes += change.message ? sizeOf(change.message) : 0;
     this.#isStateChanged ||= change.hasState === true;
-    this.#options.batcher.add(this);
+    this.#context.batcher.add(this);
   }
 
   /** Schedules a write within a second, which saves the position and postpones the session's expiry. */
   save(): void {
     this.#isSaveDue = true;
-    this.#options.batcher.addLater(this);
+    this.#context.batcher.addLater(this);
   }
 
-  /** Saves the session after its connection has ended, and publishes the will unless a newer connection has taken the session. */
-  end(lifeMs: number, will?: NewMessage): void {
-    this.#lifeMs = lifeMs;
+  /** Saves the session after its connection has ended. */
+  end(): void {
+    this.#lifeMs = this.expiryMs;
     this.#isSaveDue = true;
-    this.write({ message: will, hasState: true });
+    this.write({ hasState: true });
   }
 
-  /** Returns the stream step that publishes a delayed will. The step has no effect if a newer connection has taken over the session. */
-  willStep(lifeMs: number, will: NewMessage): StreamStep {
-    return {
-      kind: "commit",
-      reader: { ...this.#readerUpdate(), lifeMs, state: undefined },
-      messages: [will],
-    };
+  /** Call this after `end`. Publishes the will after `afterMs`, behind the session's last messages, or drops it for null. */
+  releaseWill(afterMs: number | null): void {
+    const { will } = this.#options;
+    if (will) releaseWill(this.#context.batcher, this.name, will, afterMs);
   }
 
   take(): ReturnType<Writer["take"]> {
@@ -185,35 +227,65 @@ export class Session implements Writer {
     this.#queuedBytes = 0;
     this.#isStateChanged = false;
     this.#isSaveDue = false;
-    this.#options.onDrained(reader?.state?.length ?? 0);
-    const onDone = (): void => {
-      for (const { onStored } of changes) onStored?.();
-    };
+    this.#isWritingMessages = messages.length > 0;
+    this.#options.onProgress(reader?.state?.length ?? 0);
     if (reader === null && messages.length === 0) {
-      onDone();
+      for (const { onStored } of changes) onStored?.();
       return null;
     }
     const settle = (result: StepResult | Error): void => {
       const outcome = result instanceof Error ? null : result.outcome;
+      this.#isWritingMessages = false;
       this.#isStateChanged ||= isStateChanged && outcome !== "done";
-      if (outcome === "done") onDone();
+      this.#isSaveDue ||= savesReader && outcome === "refused";
+      // Keep trying, because only a save tells a connection that it has lost its session.
+      if (savesReader && outcome === null && this.#lifeMs === null) this.save();
+      if (result instanceof Error) this.#onError(changes, result);
+      else if (result.exceeded !== null) this.#onRefused(changes, result.exceeded);
       else if (outcome === "fenced") this.#fail(takenOver());
-      else if (outcome === "full")
-        this.#fail(
-          new MqttError("quotaExceeded", "The site has too many retained messages or subscriptions."),
-        );
-      else if (changes.some(({ onStored }) => onStored)) this.#fail(unavailable(result));
+      else for (const { onStored } of changes) onStored?.();
+      this.#options.onProgress(0);
     };
-    return { step: { kind: "commit", reader, messages }, settle };
+    return { step: { kind: "commit", reader, messages, account: this.account }, settle };
+  }
+
+  #onError(changes: readonly Change[], error: Error): void {
+    for (const { onStored, otherwise } of changes) if (!onStored) otherwise?.();
+    if (changes.some(({ onStored }) => onStored)) this.#fail(unavailable(error));
+  }
+
+  /** Nothing of the step was stored. So the changes are queued again, without the messages that need the exhausted quota. */
+  #onRefused(changes: readonly Change[], exceeded: Exceeded): void {
+    const error = this.#context.quotas.report(this.account, exceeded);
+    const isAtFault = ({ message }: Change): boolean =>
+      message !== undefined &&
+      (exceeded.quota === "unsent" || (message.isRetained && message.payload.length > 0));
+    const later = this.#queue;
+    this.#queue = [];
+    this.#queuedBytes = 0;
+    if (exceeded.quota === "states" || changes.some((change) => isAtFault(change) && !change.otherwise)) {
+      this.#fail(error);
+      this.#context.batcher.add(this);
+    } else
+      for (const change of [
+        ...changes.map((each) => (isAtFault(each) && each.otherwise?.()) || each),
+        ...later,
+      ])
+        this.write(change);
   }
 
   #readerUpdate(): ReaderUpdate {
-    const { name, owner, subscriptions, received, sent, position, expiryMs } = this;
-    const update = { name, owner, lifeMs: this.#lifeMs ?? expiryMs + GRACE_MS };
+    const { name, owner, subscriptions, received, sent, keepers, position, expiryMs } = this;
+    const update = {
+      name,
+      owner,
+      lifeMs: this.#lifeMs ?? expiryMs + GRACE_MS,
+      isAbsent: this.#lifeMs !== null,
+    };
     if (expiryMs === 0) return { ...update, position: NOWHERE, state: new Uint8Array() };
     if (this.#hasFailed) return { ...update, position };
     const state = this.#isStateChanged
-      ? STATE.encode({ subscriptions: [...subscriptions.values()], received: [...received], sent })
+      ? STATE.encode({ subscriptions: [...subscriptions.values()], received: [...received], sent, keepers })
       : undefined;
     return { ...update, position: subscriptions.size > 0 ? position : NOWHERE, state };
   }
@@ -224,9 +296,40 @@ export class Session implements Writer {
    */
   #fail(error: MqttError): void {
     this.#queue = [];
+    this.#queuedBytes = 0;
     this.#hasFailed = true;
     this.#options.onFailed(error);
   }
+}
+
+/**
+ * Makes the caller the session's owner, and closes any older connection to it, on this box or another [MQTT-3.1.4-2]. If that connection
+ * has a will, it closes first. So its last messages and its will precede everything that the new connection publishes.
+ */
+async function takeOver(
+  { batcher, boxes, clock }: SessionContext,
+  { name, account, isClean: isFresh, expiryMs, will }: SessionOptions,
+): Promise<StepResult> {
+  const state = expiryMs > 0 ? STATE.encode(NEW_STATE) : undefined;
+  const step = { name, account, isFresh, position: NOWHERE, lifeMs: expiryMs + GRACE_MS, state, will };
+  for (let attempt = 0; ; attempt++) {
+    const pauseMs = HELD_PAUSES_MS[attempt];
+    const result = await batcher.write({ kind: "open", ...step, brokers: pauseMs ? boxes.ids : [] });
+    if (result instanceof Error) throw result;
+    const isHeld = result.outcome === "held";
+    boxes.broadcast({ kind: "taken", name, owner: result.owner + Number(isHeld) });
+    if (!isHeld) return result;
+    await pause(clock, pauseMs ?? 0);
+  }
+}
+
+function releaseWill(
+  batcher: Batcher,
+  name: string,
+  { broker, connection }: Will,
+  afterMs: number | null,
+): void {
+  batcher.insist({ kind: "release", name, broker, connection, afterMs });
 }
 
 function unavailable(error: unknown): MqttError {

@@ -78,12 +78,12 @@ t.test("a route is open only to clients with the required role", async (t) => {
   });
   const services = new Services();
   services.add("fleet", fleet);
-  const settings = { capture: null, streamLimitBytes: 0 };
+  const settings = { capture: null, streamLimitBytes: 0, deviceSessions: 0, deviceRetainedBytes: 0 };
   services.add("stream", new ClusterStream({ ...noDatabase, scope, logger, settings, status: sampleStatus }));
   const parts = { access, objects, services, observer: sampleObserver(), loopbackRole: "anyone" } as const;
   const { url, port } = await start(t, parts);
   const tokens = await Promise.all(
-    ROLES.map(async (role) => [role, await access.create(role, role)] as const),
+    ROLES.map(async (role) => [role, await access.create({ name: role, role })] as const),
   );
   const proofs = new Map<string, string>(tokens);
   const ask = async (route: string, role: string): Promise<{ status: number; text: string }> => {

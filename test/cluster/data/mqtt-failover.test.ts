@@ -1,25 +1,16 @@
 import { connectAsync, type MqttClient } from "mqtt";
 import { t } from "tap";
-import { freePorts } from "../../harness/free-ports.ts";
 import { parameter } from "../../harness/parameter.ts";
-import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { MqttSite } from "./mqtt-site.ts";
 import { publishOf, RawClient } from "./raw-client.ts";
 
 const KILLS = parameter("KILLS", 3);
 
 t.test("MQTT on three boxes", async (t) => {
-  const ports = await freePorts(3);
-  const cluster = await TestCluster.start(3, (_, nth) => ["--device-mqtt", `127.0.0.1:${ports[nth]}`]);
-  t.teardown(() => cluster.end());
+  const site = await MqttSite.start(t);
+  const { cluster, ports } = site;
   const { agents } = cluster;
-  const untilWhole = () =>
-    Promise.all(
-      agents.map((agent) =>
-        agent.untilStatus("three voters", ({ cluster }) => cluster.failuresTolerated === 1),
-      ),
-    );
-  await untilWhole();
   const at = (nth: number) => ({ port: ports[nth] ?? 0 });
 
   await t.test(
@@ -71,7 +62,7 @@ t.test("MQTT on three boxes", async (t) => {
         await victim?.kill();
         await untilProgress();
         victim?.start();
-        await untilWhole();
+        await site.untilWhole();
       }
       isDone = true;
       await Promise.all(publishing);
@@ -123,11 +114,6 @@ t.test("MQTT on three boxes", async (t) => {
       RawClient.connect(at(0)),
       RawClient.connect(at(0)),
     ]);
-    // A box that has just restarted gets QoS 0 messages only after the others have heard that it serves devices.
-    const [probed] = await RawClient.connect(at(1));
-    await probed.subscribe("probe");
-    const probing = setInterval(() => sender.send(publishOf("probe", "", { qos: 0 })), 100);
-    await probed.receive().finally(() => clearInterval(probing));
     await Promise.all([far.subscribe("live"), near.subscribe("live")]);
     sender.send(publishOf("live", "1", { qos: 0 }));
     t.strictSame(await far.receive(), ["live=1"], "it reaches another box");
@@ -135,5 +121,7 @@ t.test("MQTT on three boxes", async (t) => {
     t.equal(await keeper.publish("kept", "x"), null);
     sender.send(publishOf("live", "2", { qos: 0 }));
     t.strictSame(await near.receive(2), ["live=1", "live=2"]);
+    sender.send(publishOf("live", "3", { qos: 0, retain: true }));
+    t.strictSame(await near.receive(), ["live=3"], "also if it should have been retained");
   });
 });

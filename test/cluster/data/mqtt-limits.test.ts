@@ -1,8 +1,11 @@
 import { once } from "node:events";
+import { connect } from "node:net";
+import { connectAsync } from "mqtt";
 import { generate, type IConnectPacket } from "mqtt-packet";
 import { t } from "tap";
 import { WebSocket } from "ws";
 import { freePorts } from "../../harness/free-ports.ts";
+import { operate } from "../../harness/key-cluster.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { publishOf, RawClient } from "./raw-client.ts";
 
@@ -18,12 +21,12 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
   const dropped = async () =>
     Number(/reason="slow"} (\d+)/.exec(await (await fetch(`${agent.url}/metrics`)).text())?.[1]);
 
-  await t.test("a message has at most 32 user properties", async (t) => {
+  await t.test("a message has at most 5,000 user properties", async (t) => {
     const client = await enter();
     const publish = (count: number) =>
       client.publish("a", "", { properties: { userProperties: { name: new Array(count).fill("value") } } });
-    t.match(await publish(32), { cmd: "puback" });
-    t.match(await publish(33), { cmd: "disconnect", reasonCode: QUOTA_EXCEEDED });
+    t.match(await publish(5_000), { cmd: "puback" });
+    t.match(await publish(5_001), { cmd: "disconnect", reasonCode: QUOTA_EXCEEDED });
   });
 
   await t.test("the limit on unreleased QoS 2 messages does not apply to QoS 1", async (t) => {
@@ -73,18 +76,78 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
     t.ok(pongs > 0 && pongs < 100, `${pongs} pongs`);
   });
 
-  await t.test("delayed wills have a limit", async (t) => {
-    const watcher = await enter();
-    await watcher.subscribe("will");
-    const will = {
-      topic: "will",
-      payload: "gone",
-      qos: 1,
-      properties: { willDelayInterval: 3_600 },
-    } as const;
-    const crash = async () =>
-      (await enter({ will, properties: { sessionExpiryInterval: 3_600 } })).socket.destroy();
-    for (let count = 0; count <= 4_000; count += 100) await Promise.all(Array.from({ length: 100 }, crash));
-    t.strictSame(await watcher.receive(), ["will=gone"]);
+  await t.test("a stranger's silent connections push no client out", async (t) => {
+    const place = { port, localAddress: "127.4.0.1" };
+    const clients = await Promise.all(
+      Array.from({ length: 20 }, async () => (await RawClient.connect(place))[0]),
+    );
+    const sockets = [];
+    for (let nth = 0; nth < 2_300; nth++) {
+      const socket = connect({ port, host: "127.0.0.1", localAddress: `127.5.0.${1 + (nth % 250)}` });
+      sockets.push(socket.on("error", () => undefined));
+      await once(socket, "connect");
+    }
+    for (const client of clients) t.match(await client.request({ cmd: "pingreq" }), { cmd: "pingresp" });
+    for (const socket of sockets) socket.destroy();
   });
+
+  await t.test("a token gets only its share of the deliveries", async (t) => {
+    const password = Buffer.from(
+      await operate(agent, "access", "create", "echo", "--share", "2", "--topics", "echo"),
+    );
+    const [echo, other, publisher] = [
+      await enter({ username: "any", password }),
+      await enter(),
+      await enter(),
+    ];
+    const subscriptions = Array.from(
+      { length: 15 },
+      (_, nth) => ({ topic: `$share/${nth}/echo`, qos: 0 }) as const,
+    );
+    await echo.request({ cmd: "subscribe", messageId: 1, subscriptions });
+    await other.subscribe("echo");
+    const before = await dropped();
+    publisher.send(...Array.from({ length: 500 }, () => publishOf("echo", "", { qos: 0 })));
+    await other.receive(500);
+    t.ok((await dropped()) - before > 0);
+    t.match(
+      JSON.stringify(await agent.status()),
+      /the token echo have used up its share of messages that a box delivers/,
+    );
+  });
+
+  await t.test("a large packet also arrives over WebSocket", async (t) => {
+    const client = await connectAsync(`ws://127.0.0.1:${port}`, { reconnectPeriod: 0 });
+    t.teardown(() => client.end(true));
+    await client.subscribeAsync("photo");
+    const received = new Promise((resolve) => client.once("message", (_, { length }) => resolve(length)));
+    for (const _ of [1, 2]) await client.publishAsync("photo", Buffer.alloc(300_000), { qos: 1 });
+    t.equal(await received, 300_000);
+  });
+
+  await t.test(
+    "a token's clients send only a few large packets at a time, and hold up no other token",
+    async (t) => {
+      const login = async (name: string) => ({
+        username: name,
+        password: Buffer.from(
+          await operate(agent, "access", "create", name, "--role", "writer", "--share", "1"),
+        ),
+      });
+      const [camera, scale] = [await login("camera"), await login("scale")];
+      const packet = generate(publishOf("large", Buffer.alloc(200_000)), { protocolVersion: 5 });
+      const [slow, waiting] = [await enter(camera), await enter(camera)];
+      slow.socket.write(packet.subarray(0, 100_000));
+      const other = await enter(scale);
+      waiting.socket.write(packet);
+      let isAnswered = false;
+      const answer = waiting.next().finally(() => {
+        isAnswered = true;
+      });
+      for (const _ of [1, 2]) t.match(await other.publish("large", Buffer.alloc(200_000)), { reasonCode: 0 });
+      t.notOk(isAnswered);
+      slow.socket.write(packet.subarray(100_000));
+      t.match([await slow.next(), await answer], [{ reasonCode: 0 }, { reasonCode: 0 }]);
+    },
+  );
 });

@@ -133,6 +133,7 @@ t.test("the MQTT listener of one box", async (t) => {
     await (await enter(willOf("polite"))).disconnect();
     await enter(willOf("replaced"));
     await enter({ clientId: "replaced" });
+    t.strictSame(await watcher.receive(), ["will/replaced=gone"]);
     const lasting = { ...V5, clean: false, properties: { sessionExpiryInterval: 60 } };
     (await enter({ ...lasting, ...willOf("returns", { willDelayInterval: 2 }) })).socket.destroy();
     await enter({ ...lasting, clientId: "returns" });
@@ -152,12 +153,12 @@ t.test("the MQTT listener of one box", async (t) => {
     });
     t.match(connack, {
       reasonCode: 0,
-      properties: { assignedClientIdentifier: /./, sharedSubscriptionAvailable: false },
+      properties: { assignedClientIdentifier: /./, maximumPacketSize: 2 ** 20 },
     });
     const subscriptions = [
       { topic: "five/#", qos: 1, nl: true },
       { topic: "$share/a/b", qos: 1 },
-      { topic: "a/#/b", qos: 1 },
+      { topic: "a/".repeat(40), qos: 1 },
     ] as const;
     const subscribe: Packet = {
       cmd: "subscribe",
@@ -165,7 +166,7 @@ t.test("the MQTT listener of one box", async (t) => {
       subscriptions: [...subscriptions],
       properties: { subscriptionIdentifier: 9 },
     };
-    t.match(await client.request(subscribe), { granted: [1, 0x9e, 0x8f] });
+    t.match(await client.request(subscribe), { granted: [1, 1, 0x8f] });
     await client.publish("five/own", "");
     const properties = {
       contentType: "a/b",
@@ -206,13 +207,22 @@ t.test("the MQTT listener of one box", async (t) => {
     const cases: readonly (readonly [what: string, bytes: Buffer, reasonCode: number])[] = [
       ["a second CONNECT", bytesOf({ cmd: "connect", clientId: "x", ...V5 }), 0x82],
       ["a wildcard in a topic", bytesOf(publishOf("a/+", "")), 0x90],
-      ["a NUL in a topic", bytesOf(publishOf("a\0", "")), 0x90],
-      ["invalid UTF-8", Buffer.from("30040001ff00", "hex"), 0x90],
+      ["a NUL in a topic", bytesOf(publishOf("a\0", "")), 0x81],
+      ["invalid UTF-8", Buffer.from("30040001ff00", "hex"), 0x81],
       ["packet id 0", bytesOf(publishOf("a", "", { messageId: 0 })), 0x82],
       ["a topic alias", bytesOf(publishOf("a", "", { properties: { topicAlias: 1 } })), 0x94],
       ["a repeated property", Buffer.from("300c000161080300016103000162", "hex"), 0x82],
       ["QoS 3", Buffer.from("3600", "hex"), 0x81],
       ["a packet that is too large", Buffer.from("30ffff7f", "hex"), 0x95],
+      ["a control character in a topic", bytesOf(publishOf("a\tb", "")), 0x81],
+      ["a repeated property whose value is 0", Buffer.from("30080001610401000100", "hex"), 0x82],
+      ["a property of another packet", Buffer.from("3009000161051100000001", "hex"), 0x81],
+      ["extra bytes", Buffer.from("c00100", "hex"), 0x81],
+      [
+        "a broken filter",
+        bytesOf({ cmd: "subscribe", messageId: 1, subscriptions: [{ topic: "a/#/b", qos: 0 }] }),
+        0x81,
+      ],
       ["a server's packet", bytesOf({ cmd: "pingresp" }), 0x82],
     ];
     for (const [what, bytes, reasonCode] of cases) {
@@ -220,6 +230,7 @@ t.test("the MQTT listener of one box", async (t) => {
       client.socket.write(bytes);
       t.match([await client.next(), await client.next()], [{ cmd: "disconnect", reasonCode }, null], what);
     }
+    t.match((await connect({ ...V5, username: "a\0b" }))[1], { reasonCode: 0x81 }, "a NUL in a user name");
     const future = new RawClient({ port });
     future.socket.write(Buffer.from("100d00044d51545406020000000178", "hex"));
     t.match(await future.next(), { cmd: "connack", returnCode: 1 });
@@ -361,6 +372,19 @@ t.test("the MQTT listener of one box", async (t) => {
     t.strictSame(await client.receive(2), ["door=old", "door=new"]);
   });
 
+  await t.test(
+    "a client that subscribes right after a retained QoS 0 message gets that as retained",
+    async (t) => {
+      const client = await enter();
+      const subscribe: Packet = { cmd: "subscribe", messageId: 1, subscriptions: [{ topic: "own", qos: 0 }] };
+      client.send(publishOf("own", "1", { qos: 0, retain: true }), subscribe);
+      t.match(
+        [await client.next(), await client.next()],
+        [{ cmd: "suback" }, { topic: "own", retain: true }],
+      );
+    },
+  );
+
   await t.test("a session that is resumed with no expiry is not found again", async (t) => {
     const lasting = { ...V5, clientId: "short", clean: false, properties: { sessionExpiryInterval: 600 } };
     await subscribed("short", lasting);
@@ -370,14 +394,14 @@ t.test("the MQTT listener of one box", async (t) => {
     t.match((await connect(lasting))[1], { sessionPresent: false });
   });
 
-  await t.test("a client's filters have a limit", async (t) => {
+  await t.test("a box's filters have a limit", async (t) => {
     const client = await enter(V5);
     const subscriptions = Array.from(
-      { length: 40 },
+      { length: 400 },
       (_, nth) => ({ topic: `${"+/".repeat(31)}${nth}`, qos: 0 }) as const,
     );
     t.match(await client.request({ cmd: "subscribe", messageId: 1, subscriptions }), {
-      granted: { 0: 0, 39: 0x97 },
+      granted: { 0: 0, 399: 0x97 },
     });
     await client.disconnect();
   });

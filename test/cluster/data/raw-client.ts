@@ -59,6 +59,11 @@ export class RawClient {
       .unref();
   }
 
+  /** The number of packets that `next` has not returned yet. */
+  get waiting(): number {
+    return this.#inbox.length;
+  }
+
   send(...packets: readonly Packet[]): void {
     this.socket.write(
       Buffer.concat(packets.map((packet) => generate(packet, { protocolVersion: this.#version }))),

@@ -122,8 +122,8 @@ export class Company {
   }
 
   /** Starts a site of one blank box. */
-  async openSite(site: string): Promise<Shop> {
-    const shop = new Shop(await this.office.prepareBox(site, "till"));
+  async openSite(site: string, ...flags: readonly string[]): Promise<Shop> {
+    const shop = new Shop(await this.office.prepareBox(site, "till", ...flags));
     shop.box.start();
     return shop;
   }

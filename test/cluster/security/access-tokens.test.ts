@@ -25,13 +25,16 @@ t.test("AccessTokens knows the valid tokens on every node", async (t) => {
       }
     });
 
-  const [till, wall] = [await second.create("till", "writer"), await first.create("wall", "reader")];
+  const [till, wall] = [
+    await second.create({ name: "till", role: "writer" }),
+    await first.create({ name: "wall", role: "reader" }),
+  ];
   await untilRole(till, "writer");
   await untilRole(wall, "reader");
   t.equal(second.findRole(`${till.slice(0, -1)}!`), null, "a malformed token");
   t.equal(second.findRole(till.replace("till", "wall")), null, "another token's secret");
-  await t.rejects(first.create("till", "admin"), { code: "name-taken" });
-  await t.rejects(first.create("till 4", "reader"), { code: "bad-parameter" });
+  await t.rejects(first.create({ name: "till", role: "admin" }), { code: "name-taken" });
+  await t.rejects(first.create({ name: "till 4", role: "reader" }), { code: "bad-parameter" });
   t.match(await second.list(), [{ name: "till" }, { name: "wall" }]);
 
   await second.revoke("till");
@@ -41,7 +44,7 @@ t.test("AccessTokens knows the valid tokens on every node", async (t) => {
   const key = { kind: "access", namespace: "", name: "damaged" };
   const damage = { kind: "put", key, body: Buffer.from("{x"), revision: null } as const;
   await trio.get(0).objects.write([damage], { timeoutMs: DEADLINE_MS });
-  await untilRole(await first.create("later", "admin"), "admin");
+  await untilRole(await first.create({ name: "later", role: "admin" }), "admin");
   t.equal(first.findRole(wall.replace("wall", "damaged")), null, "an unreadable record grants no access");
   await first.revoke("damaged");
 

@@ -7,6 +7,7 @@ import {
   type KvView,
   type SpaceView,
 } from "../../../agent/core/store/data/kv.ts";
+import { STREAM_LIMITS } from "../../../agent/core/store/data/limits.ts";
 import type {
   SnapshotFileName,
   SnapshotManifest,
@@ -259,7 +260,8 @@ export class ModelStore implements Store {
         revision: stream.at(-1)?.[0] ?? 0,
         compactedRevision: stream[0]?.[0] ?? 0,
         bytes: 0,
-        limitBytes: 0,
+        unsentBytes: 0,
+        ...STREAM_LIMITS,
       },
     };
   }

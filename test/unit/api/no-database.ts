@@ -12,6 +12,7 @@ export const noDatabase: Pick<RouteContext, "database" | "scratch" | "stream"> =
     read: none,
     step: none,
     progress: none,
+    agenda: none,
     reader: none,
     retained: none,
   },

@@ -72,6 +72,12 @@ t.test("loadSettings() has a default for everything", async (t) => {
     mqtt: { host: "127.0.0.1", port: 1883 },
     mqttTls: "on",
     deviceMqtt: null,
+    devicePacketBytes: 1_048_576,
+    deviceConnections: 2_000,
+    devicePacketsPerS: 2_000,
+    deviceSubscriptions: 20_000,
+    deviceSessions: 10_000,
+    deviceRetainedBytes: 33_554_432,
     certificateLifeS: 90 * 86_400,
     peers: [],
     peerCa: null,
@@ -294,7 +300,7 @@ t.test("loadSettings() refuses a file that it cannot read as a mapping", async (
 
 t.test("loadSettings() keeps numbers within their range, whatever is written", async (t) => {
   const numbers = Object.entries(SETTINGS).filter(([, { kind }]) => kind.allowed.includes("whole number"));
-  t.equal(numbers.length, 10);
+  t.equal(numbers.length, 16);
   for (const [key, setting] of numbers as [keyof Settings, Setting<unknown>][]) {
     const [min = 0, max = 0] = setting.kind.allowed.match(/\d+/g)?.map(Number) ?? [];
     const isRead = (text: string): boolean => {

@@ -1,11 +1,14 @@
 import { t } from "tap";
+import { READER_BYTES_MAX, STREAM_AGE_MS, STREAM_LIMITS } from "../../../agent/core/store/data/limits.ts";
 import {
-  READER_BYTES_MAX,
-  READERS_MAX,
-  RETAINED_BYTES_MAX,
-  STREAM_AGE_MS,
-} from "../../../agent/core/store/data/limits.ts";
-import { type NewMessage, STEP_OUTCOMES, type StreamStep } from "../../../agent/core/store/data/stream.ts";
+  type Account,
+  HEAD_OFFICE,
+  type NewMessage,
+  type StreamLimits,
+  type StreamStep,
+  stepResultOf,
+} from "../../../agent/core/store/data/stream.ts";
+import { fc } from "../../harness/fast-check.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { commandEntry, type StoreNode, timeOf } from "./store-node.ts";
 import { capturing, messagesOf, streamEntry } from "./stream-node.ts";
@@ -13,16 +16,31 @@ import { capturing, messagesOf, streamEntry } from "./stream-node.ts";
 const WEEK_MS = 7 * 24 * 3_600_000;
 const READ = { timeoutMs: DEADLINE_MS };
 
-/** Applies the steps `laterMs` after the usual time, and returns their outcomes. */
+/** Applies the steps `laterMs` after the usual time, and returns their outcomes, each with the limit that it has reached. */
 async function step(node: StoreNode, laterMs: number, ...steps: readonly StreamStep[]): Promise<string> {
   const request = { kind: "steps", steps } as const;
   const [result] = await node.applyNext((index) =>
     commandEntry(index, { kind: "stream", timeMs: timeOf(index) + laterMs, session: null, request }),
   );
-  return result?.kind === "rows"
-    ? result.values.map(([nth]) => STEP_OUTCOMES[Number(nth)]).join()
-    : JSON.stringify(result);
+  if (result?.kind !== "rows") return JSON.stringify(result);
+  return result.values
+    .map(stepResultOf)
+    .map(({ outcome, exceeded }) =>
+      exceeded ? `${outcome} ${exceeded.isShare ? "own" : "all"} ${exceeded.quota}` : outcome,
+    )
+    .join();
 }
+
+function configure(node: StoreNode, limits: Partial<StreamLimits>): Promise<unknown> {
+  return node.applyNext(streamEntry({ kind: "configure", tables: null, ...STREAM_LIMITS, ...limits }));
+}
+
+const [FRIDGE, KITCHEN, ANYONE] = [
+  { name: "fridge", share: 25 },
+  { name: "kitchen", share: 25 },
+  { name: "", share: 100 },
+] as const;
+const as = (account: Account, step: StreamStep): StreamStep => ({ ...step, account }) as StreamStep;
 
 function message(topic: string, bytes = 1, isRetained = false): NewMessage {
   return { topic, payload: Buffer.alloc(bytes, "x"), details: Buffer.alloc(0), isRetained };
@@ -96,7 +114,7 @@ t.test("old messages are kept for a reader until it confirms them or expires", a
 t.test("a week offline stays within the limit", async (t) => {
   const node = await capturing(t, ["SELECT 1"]);
   const limitBytes = 1024 * 1024;
-  await node.applyNext(streamEntry({ kind: "configure", tables: null, limitBytes }));
+  await configure(node, { limitBytes });
   await step(node, 0, open("office"));
   const sizes: number[] = [];
   for (let laterMs = 0; laterMs < WEEK_MS; laterMs += STREAM_AGE_MS) {
@@ -106,55 +124,195 @@ t.test("a week offline stays within the limit", async (t) => {
       t.equal(node.store.stream.compactedRevision, 1, "nothing is deleted while there is space");
   }
   t.ok(Math.max(...sizes) <= limitBytes && Number(sizes.at(-1)) > 0.9 * limitBytes, `${sizes.at(-1)} bytes`);
-  await node.applyNext(streamEntry({ kind: "configure", tables: null, limitBytes: limitBytes / 4 }));
+  await configure(node, { limitBytes: limitBytes / 4 });
   for (let nth = 0; nth < 3; nth++) await step(node, WEEK_MS);
   t.ok(node.store.stream.bytes <= limitBytes / 4, "a lower limit is reached within a few commands");
 });
 
+t.test("no device's message pushes an unsent sale out of the stream", async (t) => {
+  const limitBytes = 200_000;
+  const action = fc.oneof(
+    {
+      weight: 6,
+      arbitrary: fc.record({ account: fc.constantFrom(FRIDGE, KITCHEN, ANYONE), bytes: fc.nat(40_000) }),
+    },
+    { weight: 3, arbitrary: fc.record({ saleBytes: fc.nat(40_000) }) },
+    { weight: 1, arbitrary: fc.record({ confirmed: fc.double({ min: 0, max: 1, noNaN: true }) }) },
+    { weight: 1, arbitrary: fc.record({ restarts: fc.constant(true) }) },
+  );
+  const property = fc.asyncProperty(fc.array(action, { minLength: 60, maxLength: 60 }), async (actions) => {
+    const node = await capturing(t, ["SELECT 1"]);
+    await configure(node, { limitBytes });
+    await step(node, 0, open(HEAD_OFFICE));
+    /** The messages by id, each with its size in the stream. */
+    const all: { readonly isSale: boolean; readonly bytes: number }[] = [];
+    let position = 0;
+    const unsent = (isSale: boolean): number =>
+      all
+        .slice(Math.max(position, node.store.stream.compactedRevision - 1))
+        .reduce((sum, each) => sum + (each.isSale === isSale ? each.bytes : 0), 0);
+    for (const each of actions) {
+      const first = node.store.stream.compactedRevision;
+      const salesBefore = unsent(true);
+      let added = 0;
+      if ("restarts" in each) await node.reopen();
+      else if ("confirmed" in each) {
+        position = Math.round(each.confirmed * all.length);
+        await step(node, 0, confirm(HEAD_OFFICE, 1, position));
+      } else if ("saleBytes" in each) {
+        added = each.saleBytes + 21;
+        all.push({ isSale: true, bytes: added });
+        await step(node, 0, publish(message("s", each.saleBytes)));
+      } else if ((await step(node, 0, as(each.account, publish(message("d", each.bytes))))) === "done")
+        all.push({ isSale: false, bytes: each.bytes + 21 + each.account.name.length });
+      const { unsentBytes, bytes, compactedRevision } = node.store.stream;
+      const hasLost = compactedRevision > Math.max(first, position + 1);
+      if (hasLost && salesBefore + added <= limitBytes && !("confirmed" in each))
+        throw new Error("a message was displaced");
+      if (unsentBytes !== unsent(false))
+        throw new Error(`${unsentBytes} unsent bytes instead of ${unsent(false)}`);
+      if (bytes > 1.5 * limitBytes + 100_000) throw new Error(`the stream has ${bytes} bytes`);
+    }
+  });
+  await t.resolves(fc.assert(property, { numRuns: 3 }));
+});
+
+t.test("each token has a share of the unsent messages, until head office confirms them", async (t) => {
+  const node = await capturing(t, ["SELECT 1"]);
+  const send = (account: Account, bytes: number) => step(node, 0, as(account, publish(message("t", bytes))));
+  await configure(node, { limitBytes: 80_000 });
+  t.equal(
+    [await send(FRIDGE, 20_000), await send(FRIDGE, 1)].join(),
+    "done,done",
+    "nothing is unsent without head office",
+  );
+  await step(node, 0, open(HEAD_OFFICE));
+  t.equal(await send(FRIDGE, 1), "refused own unsent");
+  t.equal([await send(ANYONE, 20_000), await send(KITCHEN, 1)].join(), "done,refused all unsent");
+  await step(node, 0, confirm(HEAD_OFFICE, 1, 1));
+  t.equal([await send(FRIDGE, 1), await send(KITCHEN, 1)].join(), "done,done");
+});
+
 t.test("retained messages have a limit, and can always be replaced or removed", async (t) => {
   const node = await capturing(t, ["SELECT 1"]);
-  const bytes = RETAINED_BYTES_MAX / 4 - 100;
-  for (const topic of "abcd") t.equal(await step(node, 0, publish(message(topic, bytes, true))), "done");
-  t.equal(await step(node, 0, publish(message("plain"), message("e", 1_000, true))), "full");
-  t.equal(node.store.stream.revision, 4, "a step is refused as a whole");
-  t.equal(
-    await step(
-      node,
-      0,
-      publish(message("a", bytes, true)),
-      publish(message("b", 0, true), message("e", 1_000, true)),
-    ),
-    "done,done",
-  );
-  const { changes } = await node.store.readState({ kind: "retained", from: "a\u0001", to: "c" }, READ);
-  t.strictSame(
-    changes.map(({ key }) => Buffer.from(key).toString()),
-    ["c"],
-  );
+  const retain = (account: Account, ...messages: readonly (readonly [topic: string, bytes: number])[]) =>
+    step(node, 0, as(account, publish(...messages.map(([topic, bytes]) => message(topic, bytes, true)))));
+  const topics = async () =>
+    (await node.store.readState({ kind: "retained", from: "", to: "z" }, READ)).changes
+      .map(({ key }) => Buffer.from(key))
+      .join("");
+  await configure(node, { retainedBytesMax: 4_000 });
+  t.equal(await retain(FRIDGE, ["a", 450], ["b", 450]), "done");
+  t.equal(await retain(FRIDGE, ["c", 1], ["d", 450]), "refused own retained");
+  t.equal(node.store.stream.revision, 2, "a step is refused as a whole");
+  t.equal(await retain(ANYONE, ["e", 3_000]), "done");
+  t.equal(await retain(KITCHEN, ["f", 100]), "refused all retained");
+  await node.reopen();
+  t.equal(await retain(FRIDGE, ["a", 450], ["b", 0], ["c", 450]), "done");
+  t.equal(await topics(), "ace");
+
+  await step(node, 0, { kind: "sweep", brokers: [], revoked: ["fridge"] });
+  t.equal(await topics(), "e", "a revoked token's messages are deleted");
+  await step(node, 0, as(KITCHEN, publish({ ...message("f", 900, true), lifeMs: 60_000 })));
+  const { dueMs, accounts } = await node.store.readState({ kind: "agenda" }, READ);
+  t.strictSame(accounts, ["", "kitchen"]);
+  t.ok(Number(dueMs) >= timeOf(1) + 60_000 && Number(dueMs) < timeOf(100) + 70_000);
+  await step(node, 0, { kind: "sweep", brokers: [], revoked: [] });
+  t.equal(await topics(), "ef");
+  await step(node, 100_000, { kind: "sweep", brokers: [], revoked: [] });
+  t.equal(await topics(), "e", "so is an expired message");
+  t.match(await node.store.readState({ kind: "agenda" }, READ), { dueMs: null });
+  t.equal(await retain(KITCHEN, ["g", 900]), "done");
 });
 
 t.test("readers have limits, and reaching them locks nobody out", async (t) => {
   const node = await capturing(t, ["SELECT 1"]);
-  const state = Buffer.alloc(READER_BYTES_MAX / 2);
-  const grow = (name: string, owner: number): StreamStep => ({
-    kind: "commit",
-    reader: { name, owner, position: 0, lifeMs: WEEK_MS + owner, state },
-    messages: [],
+  const save = (account: Account, name: string, owner: number, bytes: number): StreamStep => ({
+    ...{ kind: "commit", account, messages: [] },
+    reader: { name, owner, position: 0, lifeMs: WEEK_MS + owner, isAbsent: true, state: Buffer.alloc(bytes) },
   });
-  t.equal(await step(node, 0, open("office"), open("a"), open("b"), open("c")), "done,done,done,done");
-  for (const [nth, outcome] of ["done", "done", "full"].entries())
-    t.equal(await step(node, 0, grow("abc"[nth] ?? "", nth + 2)), outcome);
-  const small = { name: "c", owner: 4, position: 0, lifeMs: WEEK_MS + 4, state: Buffer.alloc(100) };
+  const enter = (account: Account, ...names: readonly string[]) =>
+    step(node, 0, ...names.map((name) => as(account, open(name, WEEK_MS))));
+  const exists = async (name: string) =>
+    (await node.store.readState({ kind: "reader", name }, READ)).reader !== null;
+  await configure(node, { readersMax: 8 });
+  await enter(KITCHEN, "kitchen");
+  await enter(FRIDGE, "a", "b");
+  const large = READER_BYTES_MAX / 4;
   t.equal(
-    await step(node, 0, { kind: "commit", reader: small, messages: [] }, grow("b", 3)),
-    "done,done",
-    "a state that does not grow is accepted above the limit",
+    await step(
+      node,
+      0,
+      save(FRIDGE, "a", 2, large),
+      save(FRIDGE, "b", 3, 2_000),
+      save(FRIDGE, "b", 3, 100),
+      save(FRIDGE, "a", 2, large),
+    ),
+    "done,refused own states,done,done",
+    "a state that is small, or does not grow, is always accepted",
   );
-  for (let count = 4; count < READERS_MAX; count += 2_499)
-    await step(node, 0, ...Array.from({ length: 2_499 }, (_, nth) => open(`${count + nth}`, WEEK_MS)));
+  t.equal(await enter(FRIDGE, "c"), "done own readers");
+  t.strictSame([await exists("a"), await exists("b"), await exists("kitchen")], [false, true, true]);
   t.equal(
-    await step(node, 0, open("new"), confirm("a", 2, 0), confirm("office", 1, 0)),
-    "done,fenced,done",
-    "the absent session that expires first is evicted",
+    await step(node, 0, save(FRIDGE, "b", 3, large)),
+    "done",
+    "the evicted session's state no longer counts",
   );
+  await step(node, 0, as(FRIDGE, open("soon", 600_000)));
+  t.equal(await enter(FRIDGE, "d"), "done own readers");
+  t.ok(await exists("soon"), "the session that was seen last stays, although it expires first");
+  await enter(ANYONE, "1", "2", "3", "4", "5");
+  t.equal(await enter(KITCHEN, "screen"), "done all readers");
+  t.strictSame(
+    [await exists("1"), await exists("kitchen")],
+    [false, true],
+    "the account with most sessions loses one",
+  );
+});
+
+t.test("a will is published once, unless its client comes back in time", async (t) => {
+  const node = await capturing(t, ["SELECT 1"]);
+  const connect = (
+    name: string,
+    broker: string,
+    brokers: readonly string[],
+    isFresh = false,
+  ): StreamStep => ({
+    ...{ kind: "open", name, isFresh, position: 0, lifeMs: WEEK_MS, account: FRIDGE, brokers },
+    will: { broker, connection: 1, message: message(name), graceMs: 60_000 },
+  });
+  const release = (name: string, broker: string, afterMs: number | null): StreamStep => ({
+    ...{ kind: "release", name, broker, connection: 1, afterMs },
+  });
+  const sweep = (laterMs: number, ...brokers: readonly string[]) =>
+    step(node, laterMs, { kind: "sweep", brokers, revoked: [] });
+  let seen = 0;
+  const published = async (): Promise<string> => {
+    const messages = await messagesOf(node, seen);
+    seen += messages.length;
+    return messages.map(({ topic }) => topic).join();
+  };
+
+  await step(node, 0, ...["dead", "back", "polite", "quick"].map((name) => connect(name, "A", ["A", "B"])));
+  t.equal(await step(node, 0, connect("quick", "B", ["A", "B"])), "held");
+  t.equal(await step(node, 0, release("quick", "A", 0), connect("quick", "B", ["A", "B"])), "done,resumed");
+  await step(node, 0, release("quick", "A", 0), release("polite", "A", null));
+  t.equal(await published(), "quick");
+
+  await sweep(0, "B");
+  await sweep(50_000, "A", "B");
+  await sweep(100_000, "B");
+  await node.reopen();
+  await sweep(150_000, "B");
+  t.equal(await published(), "", "the grace period starts again if the broker returns");
+  t.equal(await step(node, 150_000, connect("back", "B", ["A", "B"], true)), "done");
+  for (const laterMs of [170_000, 180_000]) await sweep(laterMs, "B");
+  t.equal(await published(), "dead");
+  t.equal(await step(node, 180_000, confirm("dead", 1, 0)), "fenced");
+
+  await step(node, 180_000, release("quick", "B", 30_000), release("back", "B", 30_000));
+  await step(node, 180_000, connect("quick", "B", ["B"]), connect("back", "B", ["B"], true));
+  t.equal(await published(), "back", "a delayed will is published early only if its session ends");
+  await step(node, 180_000, { kind: "sweep", brokers: [], revoked: ["fridge"] });
+  t.match(await node.store.readState({ kind: "agenda" }, READ), { dueMs: null, brokers: { length: 0 } });
 });

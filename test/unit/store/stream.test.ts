@@ -1,7 +1,7 @@
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { STREAM_AGE_MS } from "../../../agent/core/store/data/limits.ts";
+import { STREAM_AGE_MS, STREAM_LIMITS } from "../../../agent/core/store/data/limits.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { load } from "./load-database.ts";
 import { commandEntry, StoreNode, sqlCommand, timeOf } from "./store-node.ts";
@@ -146,7 +146,9 @@ t.test("only an ordinary table with a key can be captured", async (t) => {
   t.match((await messagesOf(node)).at(-1), { id: 2, topic: "$rows/it's a%2Fb" });
   t.strictSame(await node.rows("SELECT name FROM sqlite_temp_schema"), [], "the triggers are hidden");
 
-  await node.applyNext(streamEntry({ kind: "configure", tables: ["later"], limitBytes: 2 ** 20 }));
+  await node.applyNext(
+    streamEntry({ kind: "configure", tables: ["later"], ...STREAM_LIMITS, limitBytes: 2 ** 20 }),
+  );
   t.strictSame(
     await payloadsOf(node, `INSERT INTO "it's a/b" VALUES (2)`),
     [],
@@ -317,7 +319,7 @@ t.test("on a full disk, the messages about a DELETE do not forbid it", async (t)
 t.test("the stream is trimmed by size and by age", async (t) => {
   const node = await capturing(t, [SALE], "sale");
   const limitBytes = 2 ** 20;
-  await node.applyNext(streamEntry({ kind: "configure", tables: null, limitBytes }));
+  await node.applyNext(streamEntry({ kind: "configure", tables: null, ...STREAM_LIMITS, limitBytes }));
   for (const sql of [
     insertMany(9_000),
     insertMany(9_000),
@@ -328,6 +330,8 @@ t.test("the stream is trimmed by size and by age", async (t) => {
     const messages = await messagesOf(node);
     const bytes = messages.reduce((sum, { topic, payload }) => sum + topic.length + payload.length + 20, 0);
     t.strictSame(node.store.stream, {
+      ...STREAM_LIMITS,
+      unsentBytes: 0,
       revision: messages.at(-1)?.id,
       compactedRevision: messages[0]?.id,
       bytes,

@@ -122,22 +122,17 @@ function addAccessRoutes(router: Router, access: AccessTokens): void {
   router.route("/cluster/access", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
     if (incoming.method !== "POST")
       return json({
-        tokens: [...(await access.list()), ...access.defined].map(({ name, role, topics, expiresMs }) => ({
-          name,
-          role,
-          topics,
-          expiresMs,
-        })),
+        tokens: [...(await access.list()), ...access.defined].map(({ hash: _, ...listed }) => listed),
       });
     const name = parameters.text("name") ?? "";
     const role = parameters.choice("role", ROLES, "reader");
     const ttlMs =
       parameters.text("ttl") === undefined ? undefined : parameters.durationMs("ttl", 0, ACCESS_TTL_MS_MAX);
-    return json({
-      name,
-      role,
-      token: await access.create(name, role, parameters.text("topics")?.split(","), ttlMs),
-    });
+    const [topics, passwordHash] = [parameters.text("topics")?.split(","), parameters.text("password-hash")];
+    const share = parameters.integer("share", 1);
+    if (Number(share) > 100) throw new TrivetError("bad-parameter", "share must be at most 100.");
+    const token = await access.create({ name, role, topics, share, ttlMs, passwordHash });
+    return json({ name, role, ...(passwordHash === undefined && { token }) });
   });
   router.route("/cluster/access/:name", { DELETE: "admin" }, async ({ target }) => {
     const name = target.segments.at(-1) ?? "";

@@ -84,6 +84,13 @@ export class ClientLimiter {
     if (this.#strangers?.delete(address, socket) === true) this.#quota.add(address, socket)?.destroy();
   }
 
+  /** Stops counting an admitted connection (or its TLS socket), because something else limits it from now on. */
+  exempt(connection: Socket): void {
+    const address = addressOf(connection);
+    const socket = this.#sockets.get(formatEndpoint(address, connection.remotePort));
+    if (socket !== undefined) this.#quota.delete(address, socket);
+  }
+
   /** Makes an admitted connection (or its TLS socket) take turns with the others, and enforces its packet rate and packet size limits. */
   watch(socket: Socket, packetBytesMax: number, shortcut: Shortcut = () => 0): void {
     const address = addressOf(socket);

@@ -63,6 +63,7 @@ export const READ_REQUEST = struct<ReadRequest>({
     reader: { name: nullable(text) },
     retained: { from: text, to: text },
     progress: {},
+    agenda: {},
   }),
 });
 

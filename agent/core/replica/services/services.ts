@@ -1,11 +1,10 @@
 import type { Clock } from "../../../platform/clock.ts";
-import { oneOf } from "../../../platform/codec.ts";
 import { parseErrorCode } from "../../../platform/errors.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { ALL_KEYS, isWithin, type KvChange } from "../../store/data/kv.ts";
 import { decodeObjectEvent, type ObjectEvent, objectKeyRange } from "../../store/data/objects.ts";
-import { MESSAGE_BODY, STEP_OUTCOMES } from "../../store/data/stream.ts";
+import { MESSAGE_BODY, stepResultOf } from "../../store/data/stream.ts";
 import { checkRequest, collectTraits } from "../../store/sql/request-check.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
@@ -199,10 +198,11 @@ function clusterStream(datastore: Datastore, clock: Clock): StreamService {
     state: (options) => datastore.read({ kind: "stream" }, at(options)),
     reader: async (name, options) => (await datastore.read({ kind: "reader", name }, at(options))).reader,
     progress: (options) => datastore.read({ kind: "progress" }, at(options)),
+    agenda: (options) => datastore.read({ kind: "agenda" }, at(options)),
     async step(steps, options) {
       const result = await write({ kind: "steps", steps }, options);
       invariant(result.kind === "rows", "steps have no rows");
-      return result.values.map(([nth, owner]) => ({ outcome: STEP_OUTCOME.read(nth), owner: Number(owner) }));
+      return result.values.map(stepResultOf);
     },
     async retained(topics, options) {
       const { changes, isCut } = await datastore.read({ kind: "retained", ...topics }, at(options));
@@ -216,8 +216,6 @@ function clusterStream(datastore: Datastore, clock: Clock): StreamService {
     },
   };
 }
-
-const STEP_OUTCOME = oneOf(STEP_OUTCOMES);
 
 function toMessage({ revision: id, key, event }: KvChange): StreamMessage {
   return { id, topic: Buffer.from(key).toString(), ...MESSAGE_BODY.decode(event) };

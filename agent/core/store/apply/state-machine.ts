@@ -225,7 +225,8 @@ export class StateMachine {
     if (request.kind === "history" && request.space === "stream")
       return { kind: request.kind, ...this.app.stream.history(request.revision, request.limits) };
     if (request.kind === "progress") return { kind: request.kind, ...this.app.progress };
-    if (request.kind === "reader" || request.kind === "retained") return this.app.readers.read(request);
+    if (request.kind === "reader" || request.kind === "retained" || request.kind === "agenda")
+      return this.app.readers.read(request);
     try {
       return this.#state.read(request, this.#applied.index);
     } catch (error) {

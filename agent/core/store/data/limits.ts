@@ -154,15 +154,17 @@ export const READ_BLOCKING_MS_MIN = 200;
 /** A query that runs for less than this never counts as blocking writes, because short queries and writes interleave well anyway. */
 export const SLOW_CALL_MS = 50;
 
-/** The default size limit of the stream. This limit and all those below affect the replicated data, so they must never change. */
-export const STREAM_BYTES = 128 * 1024 * 1024;
+/** The stream's limits until they are configured. These and all limits below affect the replicated data, so they must never change. */
+export const STREAM_LIMITS = {
+  limitBytes: 128 * 1024 * 1024,
+  retainedBytesMax: 32 * 1024 * 1024,
+  readersMax: 10_000,
+};
 /** A message is kept at least this long, unless the stream is full. */
 export const STREAM_AGE_MS = 3_600_000;
 /** If a captured row's values are larger than this, its stream message omits the largest of them. */
 export const CAPTURED_ROW_BYTES_MAX = 64 * 1024;
 /** A step of a table's scan ends once the messages of its rows have this size. */
 export const SCAN_BYTES = 256 * 1024;
-/** The limits on the number of named readers of the stream, and on the total size of their states. */
-export const [READERS_MAX, READER_BYTES_MAX] = [10_000, 16 * 1024 * 1024];
-/** The limit on the total size of the retained messages. */
-export const RETAINED_BYTES_MAX = 16 * 1024 * 1024;
+/** The limit on the total size of the states of the stream's readers. */
+export const READER_BYTES_MAX = 16 * 1024 * 1024;

@@ -1,20 +1,47 @@
 import { bool, bytes, list, nullable, optional, struct, text, uint, union } from "../../../platform/codec.ts";
-import { type NewMessage, type ReaderUpdate, STREAM_POSITION, type StreamStep } from "./stream.ts";
+import {
+  type Account,
+  type NewMessage,
+  type ReaderUpdate,
+  STREAM_POSITION,
+  type StreamStep,
+  type Will,
+} from "./stream.ts";
 import type { StreamRequest } from "./types.ts";
 
 const READER = { name: text, position: uint, lifeMs: nullable(uint), state: optional(bytes) };
 
+const HOLDER = { broker: text, connection: uint };
+
+export const ACCOUNT = struct<Account>({ name: text, share: uint });
+export const NEW_MESSAGE = struct<NewMessage>({
+  topic: text,
+  payload: bytes,
+  details: bytes,
+  isRetained: bool,
+  lifeMs: optional(uint),
+});
+
 const STEP = union<StreamStep>({
-  open: { isFresh: bool, ...READER },
-  commit: {
-    reader: nullable(struct<ReaderUpdate>({ owner: uint, ...READER })),
-    messages: list(struct<NewMessage>({ topic: text, payload: bytes, details: bytes, isRetained: bool })),
+  open: {
+    isFresh: bool,
+    ...READER,
+    account: optional(ACCOUNT),
+    brokers: optional(list(text)),
+    will: optional(struct<Will>({ ...HOLDER, message: NEW_MESSAGE, graceMs: uint })),
   },
+  commit: {
+    reader: nullable(struct<ReaderUpdate>({ owner: uint, ...READER, isAbsent: optional(bool) })),
+    messages: list(NEW_MESSAGE),
+    account: optional(ACCOUNT),
+  },
+  release: { name: text, afterMs: nullable(uint), ...HOLDER },
+  sweep: { brokers: list(text), revoked: list(text) },
 });
 
 export const STREAM_REQUEST = union<StreamRequest>({
   capture: { table: text, isOn: bool },
-  configure: { tables: nullable(list(text)), limitBytes: uint },
+  configure: { tables: nullable(list(text)), limitBytes: uint, retainedBytesMax: uint, readersMax: uint },
   reset: { table: text },
   steps: { steps: list(STEP) },
   check: { table: text, buckets: list(uint) },

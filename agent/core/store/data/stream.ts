@@ -1,4 +1,4 @@
-import { bytes, object, struct, text, uint } from "../../../platform/codec.ts";
+import { bytes, object, oneOf, struct, text, uint } from "../../../platform/codec.ts";
 import type { KvChange, SpaceView } from "./kv.ts";
 
 /**
@@ -20,12 +20,22 @@ export const MESSAGE_BODY = struct<MessageBody>({ atMs: uint, payload: bytes, de
 export const ROWS_TOPIC = "$rows/";
 /** The topic of the agents' audit events. Devices cannot publish on it. */
 export const AUDIT_TOPIC = "$audit";
+/** The name of the reader that sends data to head office. */
+export const HEAD_OFFICE = "head office";
+
+export interface StreamLimits {
+  /** The size limit of the messages. The devices' unsent messages do not count, and may take half as much again. */
+  readonly limitBytes: number;
+  readonly retainedBytesMax: number;
+  readonly readersMax: number;
+}
 
 /** `revision` is the id of the newest message, and `compactedRevision` that of the oldest. Both are 0 until the first message. */
-export interface StreamView extends SpaceView {
-  /** The size of the messages, which the store keeps within `limitBytes`. */
+export interface StreamView extends SpaceView, StreamLimits {
+  /** The size of all messages. */
   readonly bytes: number;
-  readonly limitBytes: number;
+  /** The part of `bytes` that devices have published since the last message that head office has confirmed. */
+  readonly unsentBytes: number;
 }
 
 export interface StreamPosition {
@@ -75,21 +85,84 @@ export interface NewMessage extends Omit<MessageBody, "atMs"> {
   readonly topic: string;
   /** If true, the message also replaces its topic's retained message, or removes the retained message if the payload is empty. */
   readonly isRetained: boolean;
+  /** If present, the retained message is deleted after this time. */
+  readonly lifeMs?: number | undefined;
 }
 
-/** One operation on the stream and its readers. A reader is removed `lifeMs` after its last step: at once for 0, and never for null. */
+/** The devices that use one access token. Their messages and readers are charged to it. */
+export interface Account {
+  /** The token's name, or "" for the clients on loopback that have none. */
+  readonly name: string;
+  /** The part of each limit that the account may use, in percent. */
+  readonly share: number;
+}
+
+/** What the store limits for each account: the bytes of its unsent and retained messages, its readers, and the bytes of their states. */
+export const QUOTAS = ["unsent", "retained", "readers", "states"] as const;
+export type Quota = (typeof QUOTAS)[number];
+
+export interface Exceeded<Name = Quota> {
+  readonly quota: Name;
+  /** True for the account's share, and false for the limit of all accounts together. */
+  readonly isShare: boolean;
+}
+
+/** Identifies the connection that holds a will. */
+export interface WillHolder {
+  /** The id of the MQTT broker, which is new after each start. */
+  readonly broker: string;
+  readonly connection: number;
+}
+
+/** A message that is published for a client once it has gone. */
+export interface Will extends WillHolder {
+  readonly message: NewMessage;
+  /** How long the client has to come back if its broker goes away. */
+  readonly graceMs: number;
+}
+
+/**
+ * One operation on the stream and its readers. A reader is removed `lifeMs` after its last step: at once for 0, and never for null. The
+ * agents' own steps have no `account`, and no limit applies to them.
+ */
 export type StreamStep =
   /**
    * Makes the caller the reader's only owner. If the reader does not exist or `isFresh` is set, the reader starts with the given `state`
-   * and `position`. A position that is too old is raised to just before the oldest message. At `READERS_MAX`, a new reader evicts another.
+   * and `position`. A position that is too old is raised to just before the oldest message. At a limit, a new reader evicts another.
+   * The previous owner's will is dropped, unless that owner has released it and `isFresh` ends the session.
    */
-  | ({ readonly kind: "open"; readonly isFresh: boolean } & Omit<ReaderUpdate, "owner">)
+  | ({
+      readonly kind: "open";
+      readonly isFresh: boolean;
+      readonly account?: Account | undefined;
+      readonly will?: Will | undefined;
+      /** The brokers that are running. If one of them still holds the previous owner's will, the outcome is `held`. */
+      readonly brokers?: readonly string[] | undefined;
+    } & Omit<ReaderUpdate, "owner" | "isAbsent">)
   /** Appends the messages and updates the reader, if there is one. Either both happen, or neither. */
   | {
       readonly kind: "commit";
       readonly reader: ReaderUpdate | null;
       readonly messages: readonly NewMessage[];
-    };
+      readonly account?: Account | undefined;
+    }
+  /** Publishes a reader's will after `afterMs`, or drops it for null. Does nothing unless the will belongs to this holder. */
+  | ({ readonly kind: "release"; readonly name: string; readonly afterMs: number | null } & WillHolder)
+  /**
+   * Does what `Agenda` lists. The wills of brokers other than `brokers` fall due after their grace period, unless the broker returns. Due
+   * wills are published, and expired retained messages are deleted. So are the wills and retained messages of the `revoked` accounts.
+   */
+  | { readonly kind: "sweep"; readonly brokers: readonly string[]; readonly revoked: readonly string[] };
+
+/** Tells when a `sweep` is needed. */
+export interface Agenda {
+  /** The brokers that hold wills, and whether the last sweep took each for running. */
+  readonly brokers: readonly (readonly [id: string, isRunning: boolean])[];
+  /** The accounts that have wills or retained messages. */
+  readonly accounts: readonly string[];
+  /** The log's time at which the next will or retained message falls due, or null. */
+  readonly dueMs: number | null;
+}
 
 export interface ReaderUpdate extends Omit<StreamReader, "state"> {
   /** The number that `open` returned to identify the owner. Each `open` returns a higher number than all earlier ones. */
@@ -97,18 +170,45 @@ export interface ReaderUpdate extends Omit<StreamReader, "state"> {
   readonly lifeMs: number | null;
   /** If this is left out, the state stays as it is. */
   readonly state?: Uint8Array | undefined;
+  /** True once the owner has gone. Such readers are evicted first. */
+  readonly isAbsent?: boolean | undefined;
 }
 
 /**
  * The result of a reader's `open` or `commit` step:
  * - `resumed`: the reader already existed, and `open` has kept its position and state.
  * - `fenced`: a later `open` has taken over the reader, or the reader has expired.
- * - `full`: `commit` would exceed `READER_BYTES_MAX` or `RETAINED_BYTES_MAX`.
+ * - `held`: `open` has changed nothing. The previous owner must release its will first, so that the will precedes the new owner's messages.
+ * - `refused`: `commit` would exceed a limit.
  */
-export const STEP_OUTCOMES = ["done", "resumed", "fenced", "full"] as const;
+export const STEP_OUTCOMES = ["done", "resumed", "fenced", "held", "refused"] as const;
+
+export interface StepResult {
+  readonly outcome: (typeof STEP_OUTCOMES)[number];
+  /** For an `open` step, the reader's owner: the caller, unless the outcome is `held`. See `ReaderUpdate.owner`. */
+  readonly owner: number;
+  /** The limit because of which a `commit` was refused, or an `open` has evicted a reader. */
+  readonly exceeded: Exceeded | null;
+}
+
+/** Converts a step's result to its row in the command's result. The row is short, because the result of `STEPS_MAX` steps must be small. */
+export function stepRowOf({ outcome, owner, exceeded }: StepResult): readonly number[] {
+  const row = [STEP_OUTCOMES.indexOf(outcome), owner];
+  return exceeded === null ? row : [...row, 2 * QUOTAS.indexOf(exceeded.quota) + Number(exceeded.isShare)];
+}
+
+export function stepResultOf([outcome, owner, limit = -1]: readonly unknown[]): StepResult {
+  const quota = QUOTAS[Number(limit) >> 1];
+  return {
+    outcome: oneOf(STEP_OUTCOMES).read(outcome),
+    owner: Number(owner),
+    exceeded: quota === undefined ? null : { quota, isShare: Number(limit) % 2 === 1 },
+  };
+}
 
 export type StreamReadRequest =
   | { readonly kind: "progress" }
+  | { readonly kind: "agenda" }
   /** If `name` is null, returns the reader that is furthest behind. */
   | { readonly kind: "reader"; readonly name: string | null }
   /** Returns a page of the retained messages whose topics lie between `from` and `to`, inclusive, in the order of their topics. */
@@ -116,6 +216,7 @@ export type StreamReadRequest =
 
 export type StreamReadResponse =
   | ({ readonly kind: "progress" } & CaptureProgress)
+  | ({ readonly kind: "agenda" } & Agenda)
   | { readonly kind: "reader"; readonly reader: StreamReader | null }
   | {
       readonly kind: "retained";

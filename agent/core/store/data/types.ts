@@ -10,7 +10,13 @@ import {
   NO_CHANGES,
 } from "./kv.ts";
 import type { ObjectReadRequest, ObjectReadResponse, ObjectWrite } from "./objects.ts";
-import type { StreamPosition, StreamReadRequest, StreamReadResponse, StreamStep } from "./stream.ts";
+import type {
+  StreamLimits,
+  StreamPosition,
+  StreamReadRequest,
+  StreamReadResponse,
+  StreamStep,
+} from "./stream.ts";
 
 /** A value as SQLite stores it. Integers beyond 2^53 are BigInt. */
 export type SqlValue = null | number | bigint | string | Uint8Array;
@@ -123,7 +129,7 @@ export type StreamRequest =
   /** Fails with `not-capturable` unless the table exists and has a primary key. */
   | { readonly kind: "capture"; readonly table: string; readonly isOn: boolean }
   /** Applies the settings. `tables` is the new list of tables to capture, or null to keep the list. The tables need not exist yet. */
-  | { readonly kind: "configure"; readonly tables: readonly string[] | null; readonly limitBytes: number }
+  | ({ readonly kind: "configure"; readonly tables: readonly string[] | null } & StreamLimits)
   /** Appends a reset for a captured table, and begins its snapshot. See `TableScans`. */
   | { readonly kind: "reset"; readonly table: string }
   /** Begins to compute the table's checksums, and to append its rows in `buckets`. Does nothing if the table is being scanned. */
@@ -134,7 +140,7 @@ export type StreamRequest =
   | { readonly kind: "fork"; readonly member: string }
   /** Moves the messages that follow `after` to a new timeline, because head office has other messages with their ids. */
   | { readonly kind: "split"; readonly after: StreamPosition }
-  /** The result has one row for each step: the index of its outcome in `STEP_OUTCOMES`, and the reader's `owner`. */
+  /** The result has one row for each step: see `stepRowOf`. */
   | { readonly kind: "steps"; readonly steps: readonly StreamStep[] };
 
 /** Changes what the stream holds. */

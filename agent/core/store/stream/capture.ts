@@ -133,7 +133,7 @@ export class Capture {
   #run(request: CaptureRequest, timeMs: number): StatementResult {
     if (request.kind === "configure") {
       if (request.tables !== null) this.#choose(request.tables, timeMs);
-      this.#stream.limit(request.limitBytes);
+      this.#stream.limit(request);
       return NOTHING_CHANGED;
     }
     const table = asciiLowerCase(request.table);

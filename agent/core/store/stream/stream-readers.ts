@@ -1,52 +1,62 @@
-import { READER_BYTES_MAX, READERS_MAX, RETAINED_BYTES_MAX } from "../data/limits.ts";
+import { READER_BYTES_MAX } from "../data/limits.ts";
 import {
-  type NewMessage,
-  type ReaderUpdate,
-  STEP_OUTCOMES,
+  type Account,
+  type Agenda,
+  type Exceeded,
+  HEAD_OFFICE,
+  type StepResult,
   type StreamReadRequest,
   type StreamReadResponse,
   type StreamStep,
+  stepRowOf,
 } from "../data/stream.ts";
 import type { StatementResult } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
-import { readMessages, SIZE, type StreamTable } from "./stream-table.ts";
+import { DeviceMessages, RETAINED_SCHEMA } from "./device-messages.ts";
+import { readMessages, type StreamTable } from "./stream-table.ts";
+import { Usage } from "./usage.ts";
+import { WILLS_SCHEMA, Wills } from "./wills.ts";
 
-/** `expires` is in milliseconds since 1970, or NULL. A retained message is a copy of its row in the stream. */
+/** `expires` is in milliseconds since 1970, or NULL. `seen` is the time of the last step, or NULL once the owner has gone. */
 export const READERS_SCHEMA = [
-  "CREATE TABLE IF NOT EXISTS _trivet_readers (name TEXT PRIMARY KEY, owner INTEGER, position INTEGER, expires INTEGER, state BLOB) STRICT, WITHOUT ROWID",
-  "CREATE TABLE IF NOT EXISTS _trivet_retained (id INTEGER, at INTEGER, topic TEXT PRIMARY KEY, payload ANY, details BLOB) STRICT, WITHOUT ROWID",
+  "CREATE TABLE IF NOT EXISTS _trivet_readers (name TEXT PRIMARY KEY, account TEXT, owner INTEGER, position INTEGER, expires INTEGER, seen INTEGER, state BLOB) STRICT",
+  RETAINED_SCHEMA,
+  WILLS_SCHEMA,
 ] as const;
 
-/** Removes the reader that would expire first. Readers with an empty state go last, because they are probably connected. */
-const EVICT =
-  "DELETE FROM _trivet_readers WHERE name = (SELECT name FROM _trivet_readers WHERE expires NOT NULL ORDER BY length(state) = 0, expires, name LIMIT 1)";
-/** A reader state of up to this size is accepted without checking `READER_BYTES_MAX`, because `READERS_MAX` bounds their total. */
+/** Finds an account's absent reader that would expire first. Failing that, it finds the one that was seen longest ago, whose box may have died. */
+const FIRST_TO_GO = "SELECT name FROM _trivet_readers WHERE account = ? ORDER BY seen, expires, name LIMIT 1";
+/** A state of up to this size does not count towards `READER_BYTES_MAX`, because the limit on readers bounds their total. */
 const SMALL_STATE_BYTES = 1_024;
+const CHARGED_BYTES = `iif(length(state) > ${SMALL_STATE_BYTES}, length(state), 0)`;
 const RETAINED_PAGE = { limit: 256, bytesMax: 64 * 1024 };
+const DONE: StepResult = { outcome: "done", owner: 0, exceeded: null };
 
-type Outcome = (typeof STEP_OUTCOMES)[number];
 type Step<Kind> = Extract<StreamStep, { kind: Kind }>;
 
 /** Applies `StreamStep`s: stores the stream's named readers, and the messages that publishers send. */
 export class StreamReaders {
   readonly #file: DatabaseFile;
   readonly #stream: StreamTable;
+  readonly #messages: DeviceMessages;
+  readonly #wills: Wills;
+  readonly #readers: Usage;
+  readonly #states: Usage;
   /** Caches the readers' lowest position and earliest expiry, because every write needs them while a reader is behind. Null if stale. */
   #lowest: readonly number[] | null = null;
 
   constructor(file: DatabaseFile, stream: StreamTable) {
     this.#file = file;
     this.#stream = stream;
+    this.#messages = new DeviceMessages(file, stream);
+    this.#wills = new Wills(file, this.#messages);
+    this.#readers = new Usage(file, "readers");
+    this.#states = new Usage(file, "states");
   }
 
   run(steps: readonly StreamStep[], timeMs: number): StatementResult {
-    this.#lowest = null;
     if (steps.some(({ kind }) => kind === "open")) this.#removeExpired(timeMs);
-    const values = steps.map((step) => {
-      const [outcome, owner] =
-        step.kind === "open" ? this.#open(step, timeMs) : [this.#commit(step, timeMs), 0];
-      return [STEP_OUTCOMES.indexOf(outcome), owner];
-    });
+    const values = steps.map((step) => stepRowOf(this.#take(step, timeMs)));
     return { kind: "rows", columns: [], types: [], values };
   }
 
@@ -61,21 +71,23 @@ export class StreamReaders {
     return this.confirmed(timeMs);
   };
 
-  /** Shifts every reader's expiry by `ms` after the leader's clock has jumped. See `ClockLeapCommand`. */
+  /** Shifts every reader's expiry and every will's due time by `ms` after the leader's clock has jumped. See `ClockLeapCommand`. */
   moveExpiries(ms: number): void {
     this.#lowest = null;
     this.#file.run("UPDATE _trivet_readers SET expires = expires + ?", [ms]);
+    this.#wills.moveDues(ms);
   }
 
   read(request: Exclude<StreamReadRequest, { readonly kind: "progress" }>): StreamReadResponse {
     const { kind } = request;
+    if (kind === "agenda") return { kind, ...this.#agenda };
     if (kind === "retained") {
       const source = "_trivet_retained WHERE topic BETWEEN ? AND ? ORDER BY topic";
       const page = readMessages(this.#file, source, [request.from, request.to], RETAINED_PAGE);
       return { kind, changes: page.changes, isCut: page.cutAfter !== null };
     }
     const { name } = request;
-    const sql = `SELECT name, position, state FROM _trivet_readers ${name === null ? "ORDER BY position LIMIT 1" : "WHERE name = ?"}`;
+    const sql = `SELECT name, position, state FROM _trivet_readers ${name === null ? "ORDER BY position, name LIMIT 1" : "WHERE name = ?"}`;
     const reader = this.#file.readRow(sql, name === null ? [] : [name], (row) => ({
       name: String(row.readColumn(0)),
       position: Number(row.readColumn(1)),
@@ -84,84 +96,131 @@ export class StreamReaders {
     return { kind, reader };
   }
 
-  #removeExpired(timeMs: number): void {
-    this.#lowest = null;
-    this.#file.run("DELETE FROM _trivet_readers WHERE expires <= ?", [timeMs]);
+  get #agenda(): Agenda {
+    const { brokers, accounts, dueMs } = this.#wills.agenda;
+    const firstMs = Math.min(dueMs ?? Infinity, this.#messages.dueMs);
+    return {
+      brokers,
+      accounts: [...new Set([...accounts, ...this.#messages.retained.accounts])],
+      dueMs: firstMs === Infinity ? null : firstMs,
+    };
   }
 
-  #open(
-    { name, isFresh, position, lifeMs, state = new Uint8Array() }: Step<"open">,
-    timeMs: number,
-  ): [Outcome, number] {
+  #take(step: StreamStep, timeMs: number): StepResult {
+    switch (step.kind) {
+      case "open":
+        return this.#open(step, timeMs);
+      case "commit":
+        return this.#commit(step, timeMs);
+      case "release":
+        this.#wills.release(step, timeMs);
+        return DONE;
+      case "sweep":
+        this.#messages.sweep(step.revoked, timeMs);
+        // Fence the connection. It may be alive on a box that was cut off, and must then start again so that its client undoes the will.
+        for (const name of this.#wills.sweep(step, timeMs))
+          this.#file.run("UPDATE _trivet_readers SET owner = 0 WHERE name = ?", [name]);
+        return DONE;
+    }
+  }
+
+  #open(step: Step<"open">, timeMs: number): StepResult {
+    const { name, isFresh, lifeMs, state = new Uint8Array(), account, will, brokers = [] } = step;
     const file = this.#file;
+    const holder = this.#wills.findHolder(name, brokers);
+    if (holder !== null) return { ...DONE, outcome: "held", owner: holder };
+    this.#wills.cancel(name, isFresh, timeMs);
     const owner = Number(file.readMeta("stream_owner")) + 1;
     file.writeMeta("stream_owner", owner);
-    if (isFresh) this.#remove(name);
-    const isKnown = this.#ownerOf(name) !== null;
-    if (!isKnown && lifeMs === 0) return ["done", owner];
-    if (!isKnown && Number(file.readNumber("SELECT count(*) FROM _trivet_readers")) >= READERS_MAX)
-      file.run(EVICT);
-    file.run(
-      "INSERT INTO _trivet_readers VALUES (?, ?, ?, ? + ?, ?) ON CONFLICT DO UPDATE SET owner = excluded.owner, expires = excluded.expires",
-      [name, owner, Math.max(position, this.#stream.view.compactedRevision - 1), timeMs, lifeMs, state],
-    );
-    return [isKnown ? "resumed" : "done", owner];
-  }
-
-  #commit({ reader, messages }: Step<"commit">, timeMs: number): Outcome {
-    if (reader !== null && this.#ownerOf(reader.name) !== reader.owner) return "fenced";
-    if ((reader !== null && !this.#fits(reader)) || !this.#reserveRetained(messages)) return "full";
-    for (const message of messages) this.#publish(message, timeMs);
-    if (reader === null) return "done";
-    const { name, position, lifeMs, state = null } = reader;
-    if (lifeMs === 0) this.#remove(name);
-    else
-      this.#file.run(
-        "UPDATE _trivet_readers SET position = ?, expires = ? + ?, state = ifnull(?, state) WHERE name = ?",
-        [position, timeMs, lifeMs, state, name],
+    if (isFresh) this.#remove("name = ?", name);
+    const isKnown = this.#find(name) !== null;
+    const exceeded = isKnown || account === undefined ? null : this.#makeRoom(account, timeMs);
+    if (isKnown || lifeMs !== 0) {
+      const position = Math.max(step.position, this.#stream.view.compactedRevision - 1);
+      file.run(
+        "INSERT INTO _trivet_readers VALUES (?, ?, ?, ?, ? + ?, ?, ?) ON CONFLICT DO UPDATE SET (owner, expires, seen) = (excluded.owner, excluded.expires, excluded.seen)",
+        [name, account?.name ?? null, owner, position, timeMs, lifeMs, timeMs, state],
       );
-    return "done";
-  }
-
-  #fits({ name, state }: ReaderUpdate): boolean {
-    if (state === undefined || state.length <= SMALL_STATE_BYTES) return true;
-    // Small states may push the total over the limit. A large state must still be allowed to keep its size, or to shrink.
-    const own = Number(
-      this.#file.readNumber("SELECT length(state) FROM _trivet_readers WHERE name = ?", [name]),
-    );
-    if (state.length <= own) return true;
-    const total = Number(this.#file.readNumber("SELECT total(length(state)) FROM _trivet_readers"));
-    return total - own + state.length <= READER_BYTES_MAX;
-  }
-
-  /** Updates the total size of retained messages for `messages`. Returns false, and changes nothing, if it would grow past its limit. */
-  #reserveRetained(messages: readonly NewMessage[]): boolean {
-    const file = this.#file;
-    const newest = new Map(messages.filter(({ isRetained }) => isRetained).map((each) => [each.topic, each]));
-    let added = 0;
-    for (const { topic, payload, details } of newest.values()) {
-      const sql = `SELECT iif(length(payload), ${SIZE}, 0) - (SELECT total(${SIZE}) FROM _trivet_retained WHERE topic = ?1) FROM (SELECT ?1 topic, ?2 payload, ?3 details)`;
-      added += Number(file.readNumber(sql, [topic, payload, details]));
+      if (!isKnown) this.#charge(account?.name ?? null, 1, chargedBytesOf(state));
+      if (account && will) this.#wills.add(name, owner, will, account);
     }
-    if (added === 0) return true;
-    const bytes = Number(file.readMeta("retained_bytes")) + added;
-    if (bytes <= RETAINED_BYTES_MAX) file.writeMeta("retained_bytes", bytes);
-    return bytes <= RETAINED_BYTES_MAX;
+    this.#onChanged(name);
+    return { outcome: isKnown ? "resumed" : "done", owner, exceeded };
   }
 
-  #publish({ topic, payload, details, isRetained }: NewMessage, timeMs: number): void {
-    this.#stream.append(topic, payload, timeMs, details);
-    if (!isRetained) return;
-    if (payload.length === 0) this.#file.run("DELETE FROM _trivet_retained WHERE topic = ?", [topic]);
-    else
-      this.#file.run("REPLACE INTO _trivet_retained SELECT * FROM _trivet_stream ORDER BY id DESC LIMIT 1");
+  /** At a limit, evicts one of the account's own readers if it has used up its share, and otherwise one of the account that has most. */
+  #makeRoom(account: Account, timeMs: number): Exceeded | null {
+    const exceeded = this.#readers.check(account, 1, this.#stream.view.readersMax);
+    if (exceeded === null) return null;
+    const loser = exceeded.isShare ? account.name : (this.#readers.accounts[0] ?? "");
+    const name = this.#file.readRow(FIRST_TO_GO, [loser], (row) => String(row.readColumn(0))) ?? "";
+    this.#wills.publish(name, timeMs);
+    this.#remove("name = ?", name);
+    return exceeded;
   }
 
-  #ownerOf(name: string): number | null {
-    return this.#file.readNumber("SELECT owner FROM _trivet_readers WHERE name = ?", [name]);
+  #commit({ reader, messages, account }: Step<"commit">, timeMs: number): StepResult {
+    const stored = reader && this.#find(reader.name);
+    if (reader !== null && stored?.owner !== reader.owner) return { ...DONE, outcome: "fenced" };
+    const growth = stored && reader?.state ? chargedBytesOf(reader.state) - stored.chargedBytes : 0;
+    // A session stays with the account that has created it, even if another token resumes it.
+    const payer = account && { ...account, name: stored?.account ?? account.name };
+    const exceeded =
+      (payer && this.#states.check(payer, growth, READER_BYTES_MAX)) ??
+      this.#messages.publish(messages, account, timeMs);
+    if (exceeded !== null) return { ...DONE, outcome: "refused", exceeded };
+    if (reader === null || stored === null) return DONE;
+    const { name, position, lifeMs, state = null, isAbsent } = reader;
+    if (lifeMs === 0) this.#remove("name = ?", name);
+    else {
+      this.#file.run(
+        "UPDATE _trivet_readers SET position = ?, expires = ? + ?, seen = ?, state = ifnull(?, state) WHERE name = ?",
+        [position, timeMs, lifeMs, isAbsent ? null : timeMs, state, name],
+      );
+      this.#charge(stored.account, 0, growth);
+    }
+    this.#onChanged(name);
+    return DONE;
   }
 
-  #remove(name: string): void {
-    this.#file.run("DELETE FROM _trivet_readers WHERE name = ?", [name]);
+  #find(name: string) {
+    const sql = `SELECT owner, account, ${CHARGED_BYTES} FROM _trivet_readers WHERE name = ?`;
+    return this.#file.readRow(sql, [name], (row) => ({
+      owner: Number(row.readColumn(0)),
+      account: row.readColumn(1) as string | null,
+      chargedBytes: Number(row.readColumn(2)),
+    }));
   }
+
+  #onChanged(name: string): void {
+    this.#lowest = null;
+    if (name === HEAD_OFFICE)
+      this.#stream.markSent(
+        this.#file.readNumber("SELECT position FROM _trivet_readers WHERE name = ?", [name]),
+      );
+  }
+
+  #removeExpired(timeMs: number): void {
+    this.#remove("expires <= ?", timeMs);
+  }
+
+  #remove(condition: string, parameter: string | number): void {
+    this.#lowest = null;
+    const removed: [account: string | null, bytes: number][] = [];
+    this.#file.read(
+      `DELETE FROM _trivet_readers WHERE ${condition} RETURNING account, ${CHARGED_BYTES}`,
+      [parameter],
+      (row) => removed.push([row.readColumn(0) as string | null, Number(row.readColumn(1))]) > 0,
+    );
+    for (const [account, bytes] of removed) this.#charge(account, -1, -bytes);
+  }
+
+  #charge(account: string | null, readers: number, bytes: number): void {
+    this.#readers.add(account, readers);
+    this.#states.add(account, bytes);
+  }
+}
+
+function chargedBytesOf({ length }: Uint8Array): number {
+  return length > SMALL_STATE_BYTES ? length : 0;
 }

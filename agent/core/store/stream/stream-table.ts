@@ -1,44 +1,75 @@
 import { ownBytes } from "../../../platform/codec.ts";
 import { ChangePage, type KvPage, type PageLimits } from "../data/kv.ts";
-import { STREAM_AGE_MS, STREAM_BYTES } from "../data/limits.ts";
+import { STREAM_AGE_MS, STREAM_LIMITS } from "../data/limits.ts";
 import { hexInvalidText } from "../data/row-change.ts";
-import { MESSAGE_BODY, ROWS_TOPIC, type StreamView } from "../data/stream.ts";
+import {
+  type Account,
+  type Exceeded,
+  MESSAGE_BODY,
+  type NewMessage,
+  ROWS_TOPIC,
+  type StreamLimits,
+  type StreamView,
+} from "../data/stream.ts";
 import type { SqlValue } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
+import { USAGE_SCHEMA, Usage } from "./usage.ts";
 
-/** `at` is in milliseconds since 1970. Triggers rely on its default, because SQLite's clock shows the log entry's time while they run. */
+/**
+ * `at` is in milliseconds since 1970. Triggers rely on its default, because SQLite's clock shows the log entry's time while they run.
+ * `account` is NULL unless a device has published the message.
+ */
 export const STREAM_SCHEMA = [
-  "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), topic TEXT NOT NULL, payload ANY NOT NULL, details BLOB NOT NULL DEFAULT x'') STRICT",
+  "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), account TEXT, topic TEXT NOT NULL, payload ANY NOT NULL, details BLOB NOT NULL DEFAULT x'') STRICT",
   "INSERT INTO _trivet_meta VALUES ('stream_bytes', 0) ON CONFLICT DO NOTHING",
+  USAGE_SCHEMA,
 ] as const;
 
 // The next three constants affect the replicated data, so they must never change.
 /** SQL for a message's size. The 20 bytes are roughly what SQLite needs for the id, the time and the header. */
-export const SIZE = "octet_length(topic) + octet_length(payload) + octet_length(details) + 20";
+export const SIZE =
+  "ifnull(octet_length(account), 0) + octet_length(topic) + octet_length(payload) + octet_length(details) + 20";
 /** Trimming runs in batches: it starts `SLACK.ms` after a message expires, and frees `SLACK.bytes` more than the size limit requires. */
 const SLACK = { ms: 60_000, bytes: 16 * 1024 };
 /** A command trims at most the bytes that it appended plus this many, so that no write waits for a large backlog to be deleted. */
 const TRIM_BYTES_MAX = 256 * 1024;
 
 const COUNT_APPENDED = `SELECT total(${SIZE}), max(id) FROM _trivet_stream WHERE id > ?`;
+/** The position of head office at a site that sends it nothing. No message is then unsent. */
+const NOTHING_UNSENT = Number.MAX_SAFE_INTEGER;
+
+/** Computes `SIZE` for a message that is not stored yet. */
+export function sizeOf({ topic, payload, details }: NewMessage, account: string | null): number {
+  return Buffer.byteLength(account ?? "") + Buffer.byteLength(topic) + payload.length + details.length + 20;
+}
 
 /**
  * Stores the stream's messages, and keeps them within the size limit. Trimming happens while commands are applied, and depends only on the
  * log, so all nodes have the same messages. The newest message always stays, so that SQLite never uses an id again.
+ *
+ * The devices' messages that follow head office's position are "unsent". They have a limit of their own, and do not count towards the
+ * stream's. So only the site's own row changes can push an unsent row change out of the stream.
  */
 export class StreamTable {
   readonly #file: DatabaseFile;
   /** Only `settle` and `limit` change this. Dry runs call neither, so a rollback cannot make it stale. */
   view: StreamView;
+  readonly #unsent: Usage;
+  /** The id of the last message that head office has confirmed. */
+  #sent: number;
   #oldestMs = 0;
 
   constructor(file: DatabaseFile) {
     this.#file = file;
+    this.#unsent = new Usage(file, "unsent");
+    this.#sent = Number(file.readMeta("stream_sent") ?? NOTHING_UNSENT);
+    const limits = file.readMeta("stream_limits");
     this.view = {
       revision: file.readNumber("SELECT max(id) FROM _trivet_stream") ?? 0,
       compactedRevision: this.#findOldest(),
       bytes: Number(file.readMeta("stream_bytes")),
-      limitBytes: Number(file.readMeta("stream_limit") ?? STREAM_BYTES),
+      unsentBytes: this.#unsent.total,
+      ...(limits === null ? STREAM_LIMITS : (JSON.parse(String(limits)) as StreamLimits)),
     };
   }
 
@@ -52,18 +83,39 @@ export class StreamTable {
     return { bytes: Number(found?.[0]), last: Number(found?.[1] ?? revision) };
   }
 
-  append(
-    topic: string,
-    payload: string | Uint8Array,
-    atMs: number,
-    details: Uint8Array = new Uint8Array(),
-  ): void {
-    this.#file.run("INSERT INTO _trivet_stream VALUES (NULL, ?, ?, ?, ?)", [atMs, topic, payload, details]);
+  /** Appends a row change. */
+  append(topic: string, payload: string | Uint8Array, atMs: number): void {
+    this.#file.run("INSERT INTO _trivet_stream (at, topic, payload) VALUES (?, ?, ?)", [
+      atMs,
+      topic,
+      payload,
+    ]);
   }
 
-  limit(limitBytes: number): void {
-    this.#file.writeMeta("stream_limit", limitBytes);
-    this.view = { ...this.view, limitBytes };
+  publish(message: NewMessage, account: string | null, atMs: number): void {
+    const { topic, payload, details } = message;
+    const sql = "INSERT INTO _trivet_stream VALUES (NULL, ?, ?, ?, ?, ?)";
+    this.#file.run(sql, [atMs, account, topic, payload, details]);
+    if (this.#sent !== NOTHING_UNSENT) this.#unsent.add(account, sizeOf(message, account));
+  }
+
+  /** Returns null if the account may publish. Its next messages may overshoot the limit, so that a large one is not refused for ever. */
+  checkUnsent(account: Account): Exceeded | null {
+    return this.#unsent.check(account, 1, this.view.limitBytes / 2);
+  }
+
+  /** Records head office's position, which may also move back. It is null if the site sends nothing. */
+  markSent(position: number | null): void {
+    const [before, after] = [this.#sent, position ?? NOTHING_UNSENT];
+    this.#countUnsent(Math.min(before, after), Math.max(before, after), Math.sign(before - after));
+    this.#sent = after;
+    this.#file.writeMeta("stream_sent", after);
+  }
+
+  limit({ limitBytes, retainedBytesMax, readersMax }: StreamLimits): void {
+    const limits = { limitBytes, retainedBytesMax, readersMax };
+    this.#file.writeMeta("stream_limits", JSON.stringify(limits));
+    this.view = { ...this.view, ...limits };
   }
 
   /**
@@ -76,25 +128,32 @@ export class StreamTable {
     if (last === 0) return;
     const first = before.compactedRevision || this.#findOldest();
     let [bytes, keptFrom] = [before.bytes + added, first];
+    let excess = bytes - this.#unsent.total - before.limitBytes;
     // A timestamp far in the future also counts as old. Otherwise one message written under a wrong clock would block trimming by age.
     const isSpent = (atMs: number, ms: number): boolean =>
       Math.abs(timeMs - atMs) > ms && keptFrom <= confirmed(timeMs);
-    if (first < last && (bytes > before.limitBytes || isSpent(this.#oldestMs, STREAM_AGE_MS + SLACK.ms))) {
+    if (first < last && (excess > 0 || isSpent(this.#oldestMs, STREAM_AGE_MS + SLACK.ms))) {
       const floor = before.bytes - TRIM_BYTES_MAX;
-      this.#file.read(`SELECT at, ${SIZE} FROM _trivet_stream WHERE id < ? ORDER BY id`, [last], (row) => {
-        const isDue =
-          bytes > before.limitBytes - SLACK.bytes || isSpent(Number(row.readColumn(0)), STREAM_AGE_MS);
+      const sql = `SELECT at, ${SIZE}, account IS NULL OR id <= ? FROM _trivet_stream WHERE id < ? ORDER BY id`;
+      // Take the slack only from messages that head office has, or it could cost a sale although the stream is within its limit.
+      const slack = (): number => (keptFrom <= this.#sent ? SLACK.bytes : 0);
+      this.#file.read(sql, [this.#sent, last], (row) => {
+        const isDue = excess + slack() > 0 || isSpent(Number(row.readColumn(0)), STREAM_AGE_MS);
         if (!isDue || bytes <= floor) return false;
-        bytes -= Number(row.readColumn(1));
+        const size = Number(row.readColumn(1));
+        bytes -= size;
+        if (row.readColumn(2) === 1) excess -= size;
         keptFrom += 1;
         return true;
       });
+      this.#countUnsent(this.#sent, keptFrom - 1, -1);
       this.#file.run("DELETE FROM _trivet_stream WHERE id < ?", [keptFrom]);
       this.#findOldest();
     }
-    if (last === before.revision && keptFrom === first) return;
+    const unsentBytes = this.#unsent.total;
+    if (last === before.revision && keptFrom === first && unsentBytes === before.unsentBytes) return;
     this.#file.writeMetaLater("stream_bytes", bytes);
-    this.view = { revision: last, compactedRevision: keptFrom, bytes, limitBytes: before.limitBytes };
+    this.view = { ...before, revision: last, compactedRevision: keptFrom, bytes, unsentBytes };
   }
 
   /** Returns a page of the messages of all topics, starting at id `from`. */
@@ -102,6 +161,12 @@ export class StreamTable {
     const page = readMessages(this.#file, "_trivet_stream WHERE id >= ? ORDER BY id", [from], limits);
     const { revision, compactedRevision } = this.view;
     return { changes: page.changes, revision: page.cutAfter ?? revision, compactedRevision };
+  }
+
+  /** Adds the devices' messages after the id `after`, up to `last`, to the unsent ones. A `sign` of -1 subtracts them. */
+  #countUnsent(after: number, last: number, sign: number): void {
+    const sql = `SELECT account, ? * total(${SIZE}) FROM _trivet_stream WHERE id > ? AND id <= ? AND account NOT NULL GROUP BY account`;
+    if (after < last) this.#unsent.addRows(sql, [sign, after, last]);
   }
 
   /** Returns the id of the oldest message, or 0, and remembers its time. */

@@ -132,6 +132,7 @@ export function responseBytes(response: StateResponse): number {
       return sum(response.leases, ({ keys }) => sum(keys, (key) => key.byteLength));
     case "kv-hash":
     case "progress":
+    case "agenda":
       return 0;
   }
 }

@@ -3,6 +3,7 @@ import { didYouMean } from "../../../core/config/config-error.ts";
 import { isWebUrl, plainName } from "../../../core/config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../../core/config/settings.ts";
 import { isTopicFilter } from "../../../core/replica/topic-filter.ts";
+import { isPasswordHash } from "../../../core/security/access-tokens.ts";
 import { decryptWith, encryptFor } from "../../../core/security/keys/wrapped-key.ts";
 import { parseCertificates } from "../../../core/tls/server-trust.ts";
 import { isJsonObject, type JsonObject } from "../../../platform/codec.ts";
@@ -37,11 +38,12 @@ export const DEVICE_ROLES = ["reader", "writer"] as const;
 
 /** The broker can read a document, so it has only a token's hash. The topics are mandatory, so that the token never opens the HTTP API. */
 export interface DeviceToken {
-  /** See `hashAccessToken`. */
+  /** See `RecordedAccess`, also for `share`. */
   readonly hash: string;
   readonly role: (typeof DEVICE_ROLES)[number];
   /** MQTT topic filters. */
   readonly topics: readonly string[];
+  readonly share?: number | undefined;
 }
 
 export interface SendConfig {
@@ -135,7 +137,7 @@ const SEND_FIELDS: readonly string[] = [
   "kbit-per-second",
   "keep-purged",
 ] satisfies (keyof SendConfig)[];
-const TOKEN_FIELDS: readonly string[] = ["hash", "role", "topics"] satisfies (keyof DeviceToken)[];
+const TOKEN_FIELDS: readonly string[] = ["hash", "role", "topics", "share"] satisfies (keyof DeviceToken)[];
 const PARTS: readonly string[] = [
   "settings",
   "apps",
@@ -284,13 +286,15 @@ function checkToken(name: string, token: unknown, faults: string[], notes: strin
   if (plainName.parse(name) === undefined) faults.push(`invalid token name ${JSON.stringify(name)}`);
   if (token === null) return;
   const fields = isJsonObject(token) ? token : {};
-  const { hash, role, topics } = fields;
-  if (!isText(hash) || !SHA256.test(hash))
+  const { hash, role, topics, share = 1 } = fields;
+  if (!isText(hash) || !(SHA256.test(hash) || isPasswordHash(hash)))
     faults.push(`tokens/${name} must have the token's \`hash\`, as trivet fleet token writes it`);
   if (!DEVICE_ROLES.some((each) => each === role))
     faults.push(`tokens/${name} must have the \`role\` ${DEVICE_ROLES.join(" or ")}`);
   if (!areTopicFilters(topics))
     faults.push(`tokens/${name} must have \`topics\`, a list of MQTT topic filters such as ["fridge/#"]`);
+  if (!Number.isInteger(share) || Number(share) < 1 || Number(share) > 100)
+    faults.push(`the \`share\` of tokens/${name} must be a whole number from 1 to 100`);
   notes.push(...unknownMembers(fields, TOKEN_FIELDS, `tokens/${name} field`));
 }
 

@@ -1,8 +1,9 @@
 import { isDeepStrictEqual } from "node:util";
-import { HEAD_OFFICE, type StreamService } from "../../../core/replica/stream-service.ts";
+import type { StreamService } from "../../../core/replica/stream-service.ts";
 import { matchesTopic } from "../../../core/replica/topic-filter.ts";
 import {
   AUDIT_TOPIC,
+  HEAD_OFFICE,
   STREAM_POSITION,
   type StreamPosition,
   type Timeline,

@@ -425,7 +425,7 @@ function desiredApps(known: StoredFleet): JsonObject {
 
 function desiredTokens(known: StoredFleet): Parameters<FleetSiteOptions["defineTokens"]>[0] {
   const { tokens } = desiredState(documentContents(known), { ...known.enrolment, node: null });
-  return Array.from(tokens, ([name, { hash, role, topics }]) => ({ name, hash, role, topics }));
+  return Array.from(tokens, ([name, { hash, role, topics, share }]) => ({ name, hash, role, topics, share }));
 }
 
 /** Throws `document-refused` if a value is sealed for another site. */

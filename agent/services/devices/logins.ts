@@ -1,0 +1,126 @@
+import { createHmac, randomBytes } from "node:crypto";
+import { isDeepStrictEqual } from "node:util";
+import { matchesTopic } from "../../core/replica/topic-filter.ts";
+import {
+  type AccessTokens,
+  DEFAULT_SHARE,
+  includesRole,
+  isPasswordHash,
+  isSameSecret,
+  parseTokenName,
+  type RecordedAccess,
+} from "../../core/security/access-tokens.ts";
+import { matchesPassword } from "../../core/security/passwords.ts";
+import type { Account } from "../../core/store/data/stream.ts";
+import { Semaphore } from "../../platform/async/semaphore.ts";
+import { dropOldest } from "../../platform/lru-cache.ts";
+import { unlessInvalid } from "../../platform/trivet-error.ts";
+import { demand } from "./protocol.ts";
+
+const VERIFIED_MAX = 1_000;
+
+/** A client's permissions. */
+export interface Grant {
+  readonly account: Account;
+  readonly mayPublish: boolean;
+  /** The topic filters to which the client is limited, or null. */
+  readonly topics: readonly string[] | null;
+  /**
+   * The name of a restricted token; otherwise null. The names of sessions and shared subscriptions include it, so that the token cannot take
+   * over those of others.
+   */
+  readonly namespace: string | null;
+  /** The token with which the client has logged in, or null. */
+  readonly token: RecordedAccess | null;
+}
+
+export function covers({ topics }: Pick<Grant, "topics">, topic: string): boolean {
+  return topics === null || topics.some((filter) => matchesTopic(filter, topic));
+}
+
+export interface Login {
+  readonly user: string | null;
+  readonly password: Buffer | null;
+  readonly address: string;
+  /** True if the client needs no password. */
+  readonly isTrusted: boolean;
+  /** Aborts when the connection has ended. */
+  readonly signal: AbortSignal;
+}
+
+const TRUSTED: Grant = {
+  account: { name: "", share: 100 },
+  mayPublish: true,
+  topics: null,
+  namespace: null,
+  token: null,
+};
+
+/** Checks the logins of MQTT clients. A password is either an access token, with any user name, or belongs to the token of that name. */
+export class Logins {
+  readonly #access: AccessTokens;
+  /** A fast, keyed hash of each password that was right, by its stored hash. So a thousand devices with one login need one slow hash. */
+  readonly #verified = new Map<string, string>();
+  readonly #key = randomBytes(32);
+  /** Only one slow hash runs at a time, because the log's writes need the same thread pool. */
+  readonly #hashing = new Semaphore(1);
+  /** The last check that each address has queued. Only its first waits for `#hashing`, so that one address cannot keep the others out. */
+  readonly #queued = new Map<string, Promise<unknown>>();
+
+  constructor(access: AccessTokens) {
+    this.#access = access;
+  }
+
+  /** Rejects with an `MqttError` if access is denied, and with `busy` until this node has loaded the tokens. */
+  async check(login: Login): Promise<Grant> {
+    const { password, isTrusted } = login;
+    if (!password?.length && isTrusted) return TRUSTED;
+    const token = password?.length ? await this.#find(login, password) : null;
+    demand(
+      token !== null,
+      password?.length ? "badPassword" : "notAuthorized",
+      "Log in with a token or a password from `trivet access create` or `trivet fleet token`.",
+    );
+    const { name, role, topics = null, share = DEFAULT_SHARE } = token;
+    demand(includesRole(role, "reader"), "notAuthorized", "The token needs the role reader or writer.");
+    const mayPublish = includesRole(role, "writer");
+    return {
+      account: { name, share },
+      mayPublish,
+      topics,
+      namespace: mayPublish && topics === null ? null : name,
+      token,
+    };
+  }
+
+  /** True if the token has been revoked or changed, or has expired. Returns false if this node has not loaded the tokens. */
+  isRevoked({ token }: Grant): boolean {
+    if (token === null) return false;
+    return (
+      unlessInvalid(() => this.#access.named(token.name))?.some((each) => isDeepStrictEqual(each, token)) ===
+      false
+    );
+  }
+
+  async #find(login: Login, password: Buffer): Promise<RecordedAccess | null> {
+    if (parseTokenName(password.toString())) return this.#access.find(password.toString());
+    for (const token of this.#access.named(login.user ?? ""))
+      if (isPasswordHash(token.hash) && (await this.#matches(token.hash, password, login))) return token;
+    return null;
+  }
+
+  async #matches(hash: string, password: Buffer, { address, signal }: Login): Promise<boolean> {
+    const fast = createHmac("sha256", this.#key).update(password).digest("hex");
+    const verify = async (): Promise<void> => {
+      if (this.#verified.has(hash) || signal.aborted || !(await matchesPassword(hash, password))) return;
+      dropOldest(this.#verified.set(hash, fast), VERIFIED_MAX);
+    };
+    if (!this.#verified.has(hash)) {
+      const enter = () => this.#hashing.run(verify);
+      const check = (this.#queued.get(address) ?? Promise.resolve()).then(enter, enter);
+      this.#queued.set(address, check);
+      await check.finally(() => this.#queued.get(address) === check && this.#queued.delete(address));
+    }
+    return isSameSecret(this.#verified.get(hash) ?? "", fast);
+  }
+}

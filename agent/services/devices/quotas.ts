@@ -1,0 +1,147 @@
+import type { Settings } from "../../core/config/settings.ts";
+import type { Account, Exceeded, Quota } from "../../core/store/data/stream.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { Semaphore } from "../../platform/async/semaphore.ts";
+import type { Clock } from "../../platform/clock.ts";
+import { dropOldest } from "../../platform/lru-cache.ts";
+import { MqttError } from "./protocol.ts";
+
+/** The limits of one box. The store enforces those of the site. */
+type BoxQuota = "connections" | "subscriptions";
+type Limit = Quota | BoxQuota | "deliveries";
+
+const DESCRIPTIONS: Readonly<Record<Limit, readonly [what: string, remedy: string]>> = {
+  unsent: ["messages that wait for head office", "check the uplink, or raise stream-limit"],
+  retained: ["retained messages", "remove some, or raise device-retained"],
+  readers: ["sessions", "old ones are being evicted; raise device-sessions"],
+  states: ["filters in stored sessions", "remove some sessions"],
+  connections: ["connections to a box", "raise device-connections"],
+  subscriptions: ["subscriptions on a box", "raise device-subscriptions"],
+  deliveries: ["messages that a box delivers each second", "raise device-rate"],
+};
+
+/** A limit counts as a problem until it has not been reached for this long. */
+const SHOWN_MS = 300_000;
+/** The problems are part of this node's presence, which must stay small. */
+const PROBLEMS_MAX = 8;
+/** An account with a share of 100 % may have this many large packets in each `Stage`. */
+const LARGE_PACKETS_MAX = 64;
+
+/** An account with a share of 100 % may get this many times `device-rate` messages a second, and a second's worth at once. */
+const DELIVERY_FACTOR = 20;
+const BURST_MS = 1_000;
+
+/** Where a large packet takes memory: in a WebSocket, on its way in, on its way out, or with a member of a shared subscription. */
+export type Stage = "framing" | "sending" | "receiving" | "dealing";
+
+/** Limits the rate at which a box delivers messages to one account, because one message for many subscribers is much work. */
+export class Pace {
+  readonly #clock: Clock;
+  readonly #msEach: number;
+  readonly #onExceeded: () => void;
+  /** The time at which the deliveries so far will have been paid for. */
+  #paidMs = 0;
+  #reportedMs = -Infinity;
+
+  constructor(clock: Clock, perSecond: number, onExceeded: () => void) {
+    this.#clock = clock;
+    this.#msEach = 1_000 / perSecond;
+    this.#onExceeded = onExceeded;
+  }
+
+  /** How long the next delivery must wait. */
+  get waitMs(): number {
+    return Math.max(0, this.#paidMs - BURST_MS - this.#clock.nowMs());
+  }
+
+  charge(deliveries: number): void {
+    const nowMs = this.#clock.nowMs();
+    this.#paidMs = Math.max(this.#paidMs, nowMs) + deliveries * this.#msEach;
+    if (this.#paidMs - BURST_MS <= nowMs || nowMs - this.#reportedMs < BURST_MS) return;
+    this.#reportedMs = nowMs;
+    this.#onExceeded();
+  }
+}
+
+interface QuotasOptions extends Pick<Context, "clock" | "logger"> {
+  readonly settings: Pick<Settings, "deviceConnections" | "deviceSubscriptions" | "devicePacketsPerS">;
+}
+
+/** Gives each access token its share of this box, and remembers which limits were reached. */
+export class Quotas {
+  readonly #options: QuotasOptions;
+  /** The amounts in use, by quota and account. The key of a quota's total is the quota's name. */
+  readonly #used = new Map<string, number>();
+  readonly #turns = new Map<string, Semaphore>();
+  readonly #paces = new Map<string, Pace>();
+  /** Each problem, with the time at which it last occurred. */
+  readonly #reached = new Map<string, number>();
+
+  constructor(options: QuotasOptions) {
+    this.#options = options;
+  }
+
+  /** One sentence for each limit that was reached lately. None has a number, because a site reports whenever a text changes. */
+  get problems(): readonly string[] {
+    const sinceMs = this.#options.clock.nowMs() - SHOWN_MS;
+    return [...this.#reached].flatMap(([problem, atMs]) => (atMs > sinceMs ? problem : [])).sort();
+  }
+
+  total(quota: BoxQuota): number {
+    return this.#used.get(quota) ?? 0;
+  }
+
+  /** Returns the limit that `amount` more would exceed, or null. */
+  check(quota: BoxQuota, { name, share }: Account, amount: number): Exceeded<BoxQuota> | null {
+    const { deviceConnections, deviceSubscriptions } = this.#options.settings;
+    const limit = quota === "connections" ? deviceConnections : deviceSubscriptions;
+    const own = this.#used.get(`${quota} ${name}`) ?? 0;
+    const isShare = share < 100 && own + amount > Math.ceil((limit * share) / 100);
+    return isShare || this.total(quota) + amount > limit ? { quota, isShare } : null;
+  }
+
+  /** Charges `amount` and returns null, or charges nothing and returns the error for the client. */
+  take(quota: BoxQuota, account: Account, amount: number): MqttError | null {
+    const exceeded = this.check(quota, account, amount);
+    if (exceeded !== null) return this.report(account, exceeded);
+    this.giveBack(quota, account, -amount);
+    return null;
+  }
+
+  giveBack(quota: BoxQuota, { name }: Account, amount: number): void {
+    for (const key of [quota, `${quota} ${name}`]) this.#used.set(key, (this.#used.get(key) ?? 0) - amount);
+  }
+
+  /** Makes a limit that was reached a problem of the site, and returns the error for the client. */
+  report({ name }: Account, { quota, isShare }: Exceeded<Limit>): MqttError {
+    const { clock, logger } = this.#options;
+    const [what, remedy] = DESCRIPTIONS[quota];
+    const problem = isShare
+      ? `The MQTT clients of the token ${name} have used up its share of ${what}: ${remedy}.`
+      : `The MQTT clients have reached the limit on ${what}: ${remedy}.`;
+    const lastMs = this.#reached.get(problem) ?? -Infinity;
+    if (lastMs <= clock.nowMs() - SHOWN_MS)
+      logger.log("warn", "MQTT clients have reached a limit.", { problem });
+    this.#reached.delete(problem);
+    dropOldest(this.#reached.set(problem, clock.nowMs()), PROBLEMS_MAX);
+    return new MqttError("quotaExceeded", problem);
+  }
+
+  paceOf(account: Account): Pace {
+    const [{ clock, settings }, { name, share }] = [this.#options, account];
+    const key = `${share} ${name}`;
+    const onExceeded = () => this.report(account, { quota: "deliveries", isShare: share < 100 });
+    const perSecond = (DELIVERY_FACTOR * settings.devicePacketsPerS * share) / 100;
+    const pace = this.#paces.get(key) ?? new Pace(clock, perSecond, onExceeded);
+    this.#paces.set(key, pace);
+    return pace;
+  }
+
+  /** Returns the semaphore that limits the account's large packets. */
+  turns({ name, share }: Account, stage: Stage): Semaphore {
+    const key = `${stage} ${share} ${name}`;
+    const turns = this.#turns.get(key) ?? new Semaphore(Math.ceil((LARGE_PACKETS_MAX * share) / 100));
+    this.#turns.set(key, turns);
+    return turns;
+  }
+}

@@ -1,0 +1,172 @@
+import { randomBytes } from "node:crypto";
+import { writeFile } from "node:fs/promises";
+import { setTimeout as delay } from "node:timers/promises";
+import { t } from "tap";
+import { freePorts } from "../../harness/free-ports.ts";
+import { operate } from "../../harness/key-cluster.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { connectDevice } from "../data/mqtt-site.ts";
+import { publishOf, RawClient } from "../data/raw-client.ts";
+import { Company } from "./company.ts";
+
+const QUOTA_EXCEEDED = 0x97;
+
+t.test("one token has only its share, while a till sells and head office counts", async (t) => {
+  const company = await Company.open(t, "SQLite", { sites: ["0421"] });
+  const { office } = company;
+  const [port = 0] = await freePorts(1);
+  const limits = { sessions: 400, connections: 100, retained: 2 ** 20 };
+  const flags = Object.entries(limits).map(([name, value]) => `--device-${name}=${value}`);
+  const shop = await company.openSite("0421", `--device-mqtt=127.0.0.1:${port}`, ...flags);
+  await writeFile(office.path("password"), "ice-cold");
+  await office.run("fleet token fridges --role writer --topics fridge/# --password-file password");
+  const document = await office.read("fleet.yaml");
+  await writeFile(
+    office.path("fleet.yaml"),
+    document.replace(/^(send: .*topics: \[)/m, '$1"fridge/+/alarm", '),
+  );
+  await office.run("fleet publish");
+  await shop.execute("CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)");
+  await company.untilCurrent("0421", shop);
+
+  let [sold, isOpen] = [0, true];
+  const selling = (async () => {
+    for (; isOpen; sold++) await shop.sell(1, 1).then(() => delay(50));
+  })();
+  t.teardown(() => {
+    isOpen = false;
+  });
+
+  const tokenOf = async (name: string, ...more: readonly string[]) => ({
+    username: name,
+    password: Buffer.from(await operate(shop.box, "access", "create", name, ...more)),
+  });
+  const fridges = { username: "fridges", password: Buffer.from("ice-cold") };
+  const [kitchen, viewer] = [
+    await tokenOf("kitchen", "--role", "writer", "--topics", "order/#"),
+    await tokenOf("viewer"),
+  ];
+  const enter = (login: object, more: object = {}) =>
+    RawClient.connect({ port }, { protocolVersion: 5, ...login, ...more });
+  const untilNamed = (name: string, what: string) =>
+    until(`status names ${name}`, DEADLINE_MS, async () =>
+      new RegExp(`the token ${name} have used up its share of ${what}`).exec(
+        await office.run(`status --api ${shop.box.url}`),
+      ),
+    );
+  await until(
+    "the site knows the login",
+    DEADLINE_MS,
+    async () => (await (await enter(fridges))[0].subscribe("fridge/#")) ?? null,
+  );
+
+  await t.test("its subscriptions", async (t) => {
+    const subscriptions = Array.from(
+      { length: 100 },
+      (_, nth) => ({ topic: `${"+/".repeat(31)}${nth}`, qos: 0 }) as const,
+    );
+    for (let nth = 0; nth < 8; nth++) {
+      const answer = await (await enter(fridges))[0].request({
+        cmd: "subscribe",
+        messageId: 1,
+        subscriptions,
+      });
+      t.match(answer, { granted: { 99: QUOTA_EXCEEDED } });
+    }
+    await t.resolves((await connectDevice(t, port, kitchen)).subscribeAsync("order/+/+"));
+    await untilNamed("fridges", "subscriptions");
+  });
+
+  await t.test("its sessions", async (t) => {
+    const session = {
+      ...kitchen,
+      clientId: "screen",
+      clean: false,
+      properties: { sessionExpiryInterval: 600 },
+    };
+    const screen = await connectDevice(t, port, session);
+    await screen.subscribeAsync("order/#", { qos: 1 });
+    await screen.endAsync();
+    await (await connectDevice(t, port, kitchen)).publishAsync("order/1", "soup", { qos: 1 });
+    const leaveSession = async () =>
+      (await enter(viewer, { properties: { sessionExpiryInterval: 604_800 } }))[0].disconnect();
+    for (let count = 0; count < 2 * limits.sessions; count += 20)
+      await Promise.all(Array.from({ length: 20 }, leaveSession));
+    const back = await connectDevice(t, port, session);
+    t.equal(await until("the order", DEADLINE_MS, async () => back.inbox[0] ?? null), "order/1=soup");
+    await untilNamed("viewer", "sessions");
+    t.match(shop.box.lines.join("\n"), /warn.*the token viewer have used up its share of sessions/);
+  });
+
+  await t.test("its connections", async (t) => {
+    const codes = [];
+    for (let nth = 0; nth <= limits.connections / 4; nth++)
+      codes.push(Object((await enter(viewer, { clientId: `${nth}` }))[1]).reasonCode);
+    t.strictSame(codes, [...Array(limits.connections / 4).fill(0), QUOTA_EXCEEDED]);
+    t.match(
+      (await enter(viewer, { clientId: "0" }))[1],
+      { reasonCode: 0 },
+      "a client can still replace its own connection",
+    );
+    t.match((await enter(kitchen))[1], { reasonCode: 0 });
+    await untilNamed("viewer", "connections");
+  });
+
+  await t.test("its retained messages, which go with the token", async (t) => {
+    const [hoarder] = await enter(await tokenOf("hoarder", "--role", "writer", "--topics", "junk/#"));
+    const codes = [];
+    for (let nth = 0; nth < 87; nth++)
+      codes.push(
+        Object(await hoarder.publish(`junk/${nth}`, Buffer.alloc(20_000), { retain: true })).reasonCode,
+      );
+    t.strictSame(codes, [...Array(13).fill(0), ...Array(74).fill(QUOTA_EXCEEDED)]);
+    await t.resolves(
+      (await connectDevice(t, port, kitchen)).publishAsync("order/menu", Buffer.alloc(200_000), {
+        qos: 1,
+        retain: true,
+      }),
+    );
+    await untilNamed("hoarder", "retained messages");
+    await operate(shop.box, "access", "revoke", "hoarder");
+    await until("the messages are gone", DEADLINE_MS, async () => {
+      const [probe] = await enter({});
+      await probe.subscribe("junk/#");
+      probe.send(publishOf("junk/end", "", { qos: 0 }));
+      const [first] = await probe.receive();
+      probe.socket.destroy();
+      return first === "junk/end=" || null;
+    });
+  });
+
+  let alarms = 0;
+  await t.test("its messages for head office", async (t) => {
+    const answers = new Set<number>();
+    // These are three times the stream's limit, and do not compress.
+    const flood = async (): Promise<void> => {
+      const [fridge] = await enter(fridges);
+      for (let nth = 0; nth < 60; nth++) {
+        const { reasonCode } = Object(await fridge.publish("fridge/1/alarm", randomBytes(25_000)));
+        answers.add(reasonCode);
+        alarms += Number(reasonCode === 0);
+      }
+    };
+    await Promise.all(Array.from({ length: 8 }, flood));
+    t.strictSame([...answers], [0, QUOTA_EXCEEDED]);
+    await t.resolves((await connectDevice(t, port, kitchen)).publishAsync("order/2", "tea", { qos: 1 }));
+    await untilNamed("fridges", "messages that wait for head office");
+    await office.until("fleet status 0421", /the token fridges have used up its share of messages/);
+  });
+
+  isOpen = false;
+  await selling;
+  await company.untilRows("0421", "SELECT sum(cents) FROM sale", `${sold}`);
+  t.strictSame(
+    await company.rows(
+      "SELECT topic, count(*) FROM trivet_message WHERE topic IN ('fridge/1/alarm', '$lost') GROUP BY topic",
+    ),
+    [`fridge/1/alarm ${alarms}`],
+    `head office has all ${sold} sales, and each alarm that was acknowledged`,
+  );
+  const [fridge] = await enter(fridges);
+  t.match(await fridge.publish("fridge/1/alarm", "warm"), { reasonCode: 0 }, "the token can publish again");
+});
