@@ -4,7 +4,12 @@ import mqtt from "mqtt";
 const servers = process.argv
   .slice(2)
   .map((address) => ({ host: address.split(":")[0], port: Number(address.split(":")[1]) }));
-const client = mqtt.connect({ servers, clientId: "fridge-1", clean: false }).on("error", () => undefined);
+// The broker publishes the will if the fridge vanishes. If its box vanishes too, that happens after the keep-alive of five seconds.
+const will = { topic: "fridge/1/state", payload: "offline", qos: 1, retain: true };
+const client = mqtt.connect({ servers, clientId: "fridge-1", clean: false, keepalive: 5, will });
+client
+  .on("error", () => undefined)
+  .on("connect", () => client.publish(will.topic, "online", { qos: 1, retain: true }));
 
 let seconds = 0;
 setInterval(() => {

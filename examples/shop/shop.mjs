@@ -124,7 +124,18 @@ for (const box of [1, 4]) {
   await trivet("capture", `--api=${api(box)}`, "sale");
 }
 await trivet("sql", `--api=${api(4)}`, "INSERT OR IGNORE INTO sale VALUES ('first', 'soup', 590)");
-start("fridge", join(import.meta.dirname, "fridge.mjs"), ...SHOP.map(devices));
+const startFridge = () => start("fridge", join(import.meta.dirname, "fridge.mjs"), ...SHOP.map(devices));
+startFridge();
+
+/** Returns the box to which the fridge is connected, or undefined. */
+async function findFridge() {
+  const statusOf = (box) =>
+    fetch(`${api(box)}/status`)
+      .then((response) => response.json())
+      .catch(() => null);
+  const statuses = await Promise.all(SHOP.map(statusOf));
+  return SHOP[statuses.findIndex((status) => status?.devices?.clients > 0)];
+}
 
 say(`
 Till         ${PAGES}/till
@@ -132,7 +143,7 @@ Kitchen      ${PAGES}/kitchen
 Head office  http://127.0.0.1:${PORT + 2}
 
 Type a letter or digit, and Enter: t for head office's totals, 1, 2 or 3 to kill or restart a box of shop 0421,
-or u to cut or mend the uplink. Ctrl-C ends it all.`);
+f to kill the fridge together with its box or to restart it, or u to cut or mend the uplink. Ctrl-C ends it all.`);
 for await (const line of createInterface({ input: process.stdin })) {
   const box = Number(line);
   if (line === "t") {
@@ -141,6 +152,12 @@ for await (const line of createInterface({ input: process.stdin })) {
     isCut = !isCut;
     wires.forEach(setFlow);
     say(isCut ? "The uplink is cut." : "The uplink is back.");
+  } else if (line === "f") {
+    const own = await findFridge();
+    running.get(own)?.kill("SIGKILL");
+    const wasUp = running.get("fridge").kill("SIGKILL");
+    if (!wasUp) startFridge();
+    say(wasUp ? `The fridge is dead${own ? `, and so is box ${own}` : ""}.` : "The fridge is starting.");
   } else if (SHOP.includes(box)) {
     const wasUp = running.get(box).kill("SIGKILL");
     if (!wasUp) startBox(box);

@@ -71,4 +71,18 @@ t.test("examples/shop keeps selling while a box is dead and the uplink is cut", 
   shop.stdin.write("u\n");
   await untilTotal(920);
   t.strictSame(await kitchen.getByRole("listitem").allTextContents(), ["Tea", "Cake", "Tea"]);
+
+  shop.stdin.write("1\n");
+  await until("box 1 is back", DEADLINE_MS, async () => {
+    const status = await fetch(`http://127.0.0.1:${PORT + 11}/status`).then(
+      (response) => response.text(),
+      () => "",
+    );
+    return status.includes('"failuresTolerated":1') || null;
+  });
+  shop.stdin.write("f\n");
+  await untilSaid("The fridge is dead, and so is box");
+  await kitchen.getByText("Fridge: offline").waitFor();
+  shop.stdin.write("f\n");
+  await kitchen.getByText("°C").waitFor();
 });
