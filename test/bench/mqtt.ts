@@ -15,10 +15,12 @@ import { memoryOf } from "./process-memory.ts";
  * address, and the subscriber to another box. Mosquitto keeps its messages in memory only.
  */
 const [DEVICES, PAYLOAD_BYTES, SECONDS] = [1_000, 100, 8];
-/** The rate at which latency is measured, in messages a second. */
-const STEADY_RATE = 500;
+/** The rates at which latency is measured, in messages a second. */
+const STEADY_RATES = [500, 10];
+/** This many devices send packets of 1 MiB as fast as their rate limit allows. */
+const LARGE_SENDERS = 8;
 /** V8 grows its young generation during a burst of work, and shrinks it only after about half a minute without one. */
-const SETTLE_MS = 60_000;
+const SETTLE_MS = Number(process.env["TRIVET_SETTLE_MS"] ?? 60_000);
 
 interface Broker {
   readonly members: readonly { readonly pid: number }[];
@@ -49,8 +51,8 @@ async function enter(port: number, nth: number, filter: string): Promise<Device>
   return device;
 }
 
-function publish({ socket }: Device, nth: number, qos: 0 | 1): void {
-  const payload = Buffer.alloc(PAYLOAD_BYTES);
+function publish({ socket }: Device, nth: number, qos: 0 | 1, bytes = PAYLOAD_BYTES): void {
+  const payload = Buffer.alloc(bytes);
   payload.writeDoubleBE(performance.now());
   socket.write(
     generate({
@@ -122,25 +124,59 @@ async function measure(broker: Broker): Promise<ReadonlyMap<string, number | nul
     );
     await untilQuiet();
 
-    const [startMs, steadyDisk] = [performance.now(), diskBytesOf(broker)];
-    for (let sent = 0; sent < STEADY_RATE * SECONDS; await delay(1))
-      for (; sent < (STEADY_RATE * (performance.now() - startMs)) / 1_000; sent++)
-        publish(devices[sent % DEVICES] ?? subscriber, sent % DEVICES, qos);
-    const sorted = latencies.toSorted((a, b) => a - b);
-    figures.set(`QoS ${qos} at ${STEADY_RATE} a second, median ms to the subscriber`, median(sorted));
-    figures.set(
-      `QoS ${qos} at ${STEADY_RATE} a second, 99th percentile ms`,
-      sorted[Math.floor(0.99 * sorted.length)] ?? null,
-    );
-    figures.set(
-      `QoS ${qos} at ${STEADY_RATE} a second, KiB to disk per message`,
-      (diskBytesOf(broker) - steadyDisk) / KIB / sorted.length,
-    );
-    await untilQuiet();
+    for (const rate of STEADY_RATES) {
+      const [startMs, steadyDisk] = [performance.now(), diskBytesOf(broker)];
+      for (let sent = 0; sent < rate * SECONDS; await delay(1))
+        for (; sent < (rate * (performance.now() - startMs)) / 1_000; sent++)
+          publish(devices[sent % DEVICES] ?? subscriber, sent % DEVICES, qos);
+      const [sorted, title] = [latencies.toSorted((a, b) => a - b), `QoS ${qos} at ${rate} a second`];
+      figures.set(`${title}, median ms to the subscriber`, median(sorted));
+      figures.set(`${title}, 99th percentile ms`, sorted[Math.floor(0.99 * sorted.length)] ?? null);
+      figures.set(
+        `${title}, KiB to disk per message`,
+        (diskBytesOf(broker) - steadyDisk) / KIB / sorted.length,
+      );
+      await untilQuiet();
+    }
   }
   figures.set("MiB of the devices' process in the end", rss());
   for (const { socket } of [...devices, subscriber]) socket.destroy();
   return figures;
+}
+
+/** Sells on the leader while devices send packets of 1 MiB, and describes how the cluster has held. */
+async function measureLarge([own, other]: Broker["ports"]): Promise<string> {
+  const subscriber = await enter(other, 0, "sensor/#");
+  let [delivered, isOn] = [0, true];
+  subscriber.onPacket = ({ messageId = 0 }) => {
+    delivered += 1;
+    subscriber.socket.write(generate({ cmd: "puback", messageId }));
+  };
+  await leader.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY)"]);
+  const logged = cluster.agents.map(({ lineCount }) => lineCount);
+  for (let nth = 1; nth <= LARGE_SENDERS; nth++) {
+    const device = await enter(own, nth, "command");
+    device.onPacket = () => isOn && publish(device, nth, 1, 2 ** 20 - 100);
+    device.onPacket({ cmd: "pingresp" });
+    device.socket.on("error", () => undefined).unref();
+  }
+  const [sales, endMs]: [number[], number] = [[], performance.now() + 2_000 * SECONDS];
+  for (
+    let startMs = performance.now();
+    startMs < endMs;
+    startMs = await delay(20).then(() => performance.now())
+  ) {
+    const { status } = await leader.execute(["INSERT INTO sale VALUES (NULL)"]);
+    sales.push(status === 200 ? performance.now() - startMs : Infinity);
+  }
+  isOn = false;
+  subscriber.socket.destroy();
+  // A follower that misses the leader's heartbeats becomes a pre-candidate.
+  const lines = cluster.agents.flatMap((agent, nth) => agent.lines.slice(logged[nth]));
+  const elections = lines.filter((line) => line.includes("role=pre-candidate")).length;
+  const rate = (delivered / (2 * SECONDS)).toFixed(1);
+  const took = `${median(sales)?.toFixed(1)} ms, and at most ${Math.max(...sales).toFixed(0)}`;
+  return `With ${rate} packets of 1 MiB a second, a sale took ${took}. Elections: ${elections}.`;
 }
 
 const [port = 0, ...ports] = await freePorts(4);
@@ -157,9 +193,11 @@ const cluster = await TestCluster.start(
 const leader = await cluster.untilLed();
 const members = [...cluster.agents.filter((agent) => agent !== leader), leader];
 const [first = 0, second = 0] = members.map((agent) => ports[cluster.agents.indexOf(agent)]);
-const ours = await measure({ members, ports: [first, second] }).finally(() => cluster.end());
+const ours = await measure({ members, ports: [first, second] });
+const underLarge = await measureLarge([first, second]).finally(() => cluster.end());
 const mosquitto = await Mosquitto.start({ port, users: null, more: "max_connections -1\n" });
 const theirs = await measure({ members: [mosquitto], ports: [port, port] }).finally(() => mosquitto.end());
 print("", ["Trivet", "Mosquitto"], "ratio");
 for (const [what, figure] of ours)
   compare(what, what.endsWith("a second") ? 0 : 2, [figure, theirs.get(what) ?? null]);
+console.log(`\n${underLarge}`);
