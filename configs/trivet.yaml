@@ -195,8 +195,9 @@
 # a whole number of connections from 1 to 100000. (TRIVET_DEVICE_CONNECTIONS)
 #device-connections: 2000
 
-# Limit per second for the MQTT clients at one address. Each 512 bytes count as a further packet.
-# The value must be a whole number of packets from 100 to 1000000. (TRIVET_DEVICE_RATE)
+# Limit per second for the MQTT clients at one address. Each 512 bytes count as a further packet. A
+# box delivers 20 times as many messages, of which each access token has a share. The value must be
+# a whole number of packets from 100 to 1000000. (TRIVET_DEVICE_RATE)
 #device-rate: 2000
 
 # Maximum number of MQTT subscriptions on this box. Each access token has a share of it. The value
