@@ -22,6 +22,7 @@ const GOOD = {
   problems: [],
   trusts: [],
   software: {},
+  boxes: [],
 };
 
 t.test("documents() misses none on a slow connection, because publish would overwrite it", async (t) => {
