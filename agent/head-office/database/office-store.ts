@@ -149,7 +149,7 @@ class Intake {
     Object.assign(stream, { batches: stream.batches + 1, backlog: batch.backlog, receivedAt: this.#now });
     if (!stream.has(batch.previous)) {
       note("Head office lacks messages that it had confirmed. The site was asked to send them again.");
-      return () => stream.receipt("gap");
+      return () => stream.receipt("gap", batch);
     }
     const entered = stream.enter(batch.timeline);
     if (entered === null) throw new TrivetError("sql-error", `Site ${site} has begun too many timelines.`);
@@ -163,7 +163,7 @@ class Intake {
     const id = await this.#findDivergence(site, state, batch);
     if (id !== null)
       return () => ({ ...STORED, outcome: "diverged", positions: [{ timeline: batch.timeline, id }] });
-    if (batch.last < state.id) return () => stream.receipt("stored");
+    if (batch.last < state.id) return () => stream.receipt("stored", batch);
     const messages = batch.messages.filter(({ id }) => id > state.id);
     state.id = batch.last;
     for (const message of messages) {
@@ -177,7 +177,7 @@ class Intake {
       await this.#tables.apply(stream, batch, messages);
     }
     state.isHeld = batch.isPartial;
-    return () => stream.receipt("stored");
+    return () => stream.receipt("stored", batch);
   }
 
   async finish(): Promise<void> {

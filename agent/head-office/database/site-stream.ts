@@ -8,9 +8,7 @@ import type { Verified } from "./views.ts";
 /** A site that was restored every week for twenty years stays below this. A position must remain a safe integer. */
 const TIMELINES_MAX = 1_024;
 /** A site remembers fewer of its timelines than this, so older ones are of no use in a receipt. */
-const GAP_TIMELINES_MAX = 64;
-/** Every other receipt names this many timelines, so that the site can tell what is lost if head office restores a backup. */
-const STORED_TIMELINES_MAX = 4;
+const RECEIPT_TIMELINES_MAX = 64;
 /** A site captures at most half as many tables at a time. A table whose state is forgotten only needs a snapshot. */
 const TABLES_MAX = 200;
 /** A receipt must fit into a packet. */
@@ -168,13 +166,13 @@ export class SiteStream {
     return state;
   }
 
-  receipt(outcome: "stored" | "gap"): Receipt {
+  receipt(outcome: "stored" | "gap", { previous }: Batch): Receipt {
     const scans = this.#tables.flatMap(({ table, isStale, check }) =>
       isStale || check ? { table, buckets: isStale ? null : (check?.buckets ?? null) } : [],
     );
     return {
       outcome,
-      positions: this.#timelines.slice(outcome === "gap" ? -GAP_TIMELINES_MAX : -STORED_TIMELINES_MAX),
+      positions: outcome === "gap" || previous === null ? this.#timelines.slice(-RECEIPT_TIMELINES_MAX) : [],
       scans: scans.slice(-SCANS_MAX),
       problem: this.#tables.find(({ problem }) => problem !== null)?.problem ?? null,
     };

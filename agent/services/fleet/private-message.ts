@@ -71,7 +71,10 @@ export interface Receipt {
    * - `diverged`: it has other messages with the batch's ids. The site must begin a new timeline after the only entry of `positions`.
    */
   readonly outcome: (typeof OUTCOMES)[number];
-  /** The collector's position on each of the site's timelines, the newest last. */
+  /**
+   * The collector's position on each of the site's timelines. A `stored` receipt has them only for a cluster's first batch, so that the
+   * site can tell what is lost if head office restores a backup. All later ones can then be `STORED`, which needs no encryption.
+   */
   readonly positions: readonly StreamPosition[];
   /** The scans that the collector wants: a snapshot if `buckets` is null, or else a check. See `StreamRequest`. */
   readonly scans: readonly { readonly table: string; readonly buckets: readonly number[] | null }[];

@@ -204,7 +204,8 @@ export class DataSender {
       if (receipt.outcome === "diverged") return this.#split(place, receipt.positions);
       // The rest of a partial transaction may be on other topics. The collector must still learn that it has ended.
       if (sent.isPartial) this.#dueMs = 0;
-      [batch, confirmed, foreign] = [sent, sent.last, foreignOf(receipt.positions, timelines)];
+      if (confirmed === null) foreign = foreignOf(receipt.positions, timelines);
+      [batch, confirmed] = [sent, sent.last];
     }
     const losses = batch.messages.flatMap(({ loss }) => loss ?? []);
     const count = losses.reduce((sum, loss) => sum + loss.count, 0);
