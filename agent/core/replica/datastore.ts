@@ -18,7 +18,7 @@ import type { StreamState } from "./stream-service.ts";
  * (another node's replica).
  */
 export interface Datastore {
-  /** Replicates a command through the leader and applies it at most once. Rejects like `SqlService.execute`. */
+  /** Replicates a request through the leader and applies it at most once. Rejects like `SqlService.execute`. */
   write(command: Proposal, deadline: Deadline): Promise<CommandResult>;
   /** Reads from a replica that is as current as the level requires. Rejects like `SqlService.query`, or with a `KvError` code. */
   read<Request extends DatastoreRequest>(

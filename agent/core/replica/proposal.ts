@@ -1,11 +1,13 @@
 import { struct, uint } from "../../platform/codec.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { UNSTAMPED_COMMAND, type UnstampedCommand } from "../store/command.ts";
 import { checkKvRequest, KvError, type KvMethod, keyToString } from "../store/data/kv.ts";
 import { type PutRequest, TXN_REQUEST, type TxnRequest } from "../store/data/kv-messages.ts";
 import { QUERY_MEMORY_MAX } from "../store/data/limits.ts";
 import { checkObjectWrites } from "../store/data/objects.ts";
 import { type ErrorResult, errorResult } from "../store/data/statement-error.ts";
+import { changesTriggers } from "../store/data/stream-request.ts";
+import type { BatchCommand, KvWrite, SqlWrite, StreamWrite, Write } from "../store/data/types.ts";
 import { checkRequest, collectTraits } from "../store/sql/request-check.ts";
 import type { SqlCheck } from "../store/sql/sql-check.ts";
 import type { WriteTraits } from "../store/sql/write-traits.ts";
@@ -13,28 +15,55 @@ import type { WriteTraits } from "../store/sql/write-traits.ts";
 /** This node's memory limit for SQL. The node announces it, so that no leader accepts a write that needs more. */
 export const SQL_MEMORY_BYTES = QUERY_MEMORY_MAX;
 
-type SentSql = Extract<UnstampedCommand, { kind: "sql" }>;
+/** `traits` has an element for each statement. */
+export type SqlProposal = SqlWrite & { readonly traits: readonly WriteTraits[] };
+
+/** A write that travels in a batch. `invalid` is set if another node has accepted the write, but this node's validation has not. */
+export type BatchedWrite = (SqlProposal | KvWrite | StreamWrite) & { readonly invalid?: TrivetError };
+
+/** A command that needs a log entry of its own. */
+type SingleCommand = Exclude<UnstampedCommand, { readonly kind: "batch" }>;
 
 /**
- * A command that this node has validated, plus the results of that validation. The results are never sent to other nodes: the leader
- * validates SQL again, because the sender may run a different version. The leader also adds the timestamp and the random seed.
+ * A request that this node has validated, plus the results of that validation. The results are never sent to other nodes: the leader
+ * validates SQL again, because the sender may run a different version.
  */
-export type Proposal = SqlProposal | Exclude<UnstampedCommand, SentSql>;
+export type Proposal = BatchedWrite | SingleCommand;
 
-/** `traits` has an element for each statement. */
-export type SqlProposal = SentSql & { readonly traits: readonly WriteTraits[] };
+export type Batch<Each extends BatchedWrite = BatchedWrite> = UnstampedCommand<BatchCommand<Each>>;
+
+/** What a node asks the leader to append as one entry. The leader adds the timestamp and the random seed. */
+export type Submission = Batch | SingleCommand;
 
 /** A command that changes nothing. Once it is applied, all earlier entries are applied too. */
-export const BARRIER: Proposal = {
-  kind: "sql",
-  session: null,
-  transaction: false,
-  statements: [],
-  traits: [],
-};
+export const BARRIER: Batch = { kind: "batch", session: null, of: "sql", writes: [] };
 
-export function isBarrier(proposal: Proposal): boolean {
+export function isBarrier(submission: Submission): boolean {
+  return submission.kind === "batch" && submission.writes.every(isEmpty);
+}
+
+/** True for SQL without statements, which can only fetch the result that its session has stored. */
+export function isEmpty(proposal: Proposal): boolean {
   return proposal.kind === "sql" && proposal.statements.length === 0;
+}
+
+export function isBatched(proposal: Proposal): proposal is BatchedWrite {
+  return proposal.kind === "sql" || proposal.kind === "kv" || proposal.kind === "stream";
+}
+
+export function isSqlBatch(submission: Submission): submission is Batch<SqlProposal> {
+  return submission.kind === "batch" && submission.of === "sql";
+}
+
+/** Returns a batch's writes, or any other command as the only element. */
+export function proposalsOf(submission: Submission): readonly Proposal[] {
+  return submission.kind === "batch" ? submission.writes : [submission];
+}
+
+export function mayChangeSchema(proposal: Proposal): boolean {
+  if (proposal.kind === "load") return proposal.chunk === null;
+  if (proposal.kind === "stream") return changesTriggers(proposal.request);
+  return proposal.kind === "sql" && proposal.traits.some((traits) => traits.mayChangeSchema);
 }
 
 /** The request with which a follower forwards a command. Only the leader of `term` may accept it. */
@@ -43,8 +72,26 @@ export const PROPOSE_REQUEST = struct<{ readonly term: number; readonly proposal
   proposal: UNSTAMPED_COMMAND,
 });
 
-/** Throws if the command is invalid. This keeps invalid commands out of the log, where every node would have to process them. */
-export function checkProposal(proposal: UnstampedCommand): Proposal {
+/** Validates a forwarded command like `checkProposal`. An invalid write in a batch is only marked, so that the others can be applied. */
+export function checkSubmission(command: UnstampedCommand): Submission {
+  if (command.kind !== "batch") return checkProposal(command);
+  if (command.writes.some(({ kind }) => kind !== command.of))
+    throw new TrivetError("malformed-message", "Malformed message: a batch has writes of several kinds.");
+  const check = (write: Write): BatchedWrite => {
+    try {
+      return checkProposal(write);
+    } catch (error) {
+      if (!isTrivetError(error)) throw error;
+      return { traits: [], invalid: error, ...write } as BatchedWrite;
+    }
+  };
+  return { ...command, writes: command.writes.map(check) };
+}
+
+/** Throws if the request is invalid. This keeps invalid requests out of the log, where every node would have to process them. */
+export function checkProposal(proposal: Write): BatchedWrite;
+export function checkProposal(proposal: SingleCommand): SingleCommand;
+export function checkProposal(proposal: Write | SingleCommand): Proposal {
   switch (proposal.kind) {
     case "sql": {
       const checks = checkRequest(proposal.statements);
@@ -54,7 +101,8 @@ export function checkProposal(proposal: UnstampedCommand): Proposal {
       }
       // A scoped PRAGMA (see `SCOPED_PRAGMAS`) forces a transaction, because SQLite would ignore the PRAGMA otherwise.
       const transaction = proposal.transaction || checks.some((check) => check.ok && check.isScopedPragma);
-      return { ...proposal, transaction, traits: collectTraits(checks) };
+      const { kind, session, statements } = proposal;
+      return { kind, session, transaction, statements, traits: collectTraits(checks) };
     }
     case "open-session":
     case "clock-leap":

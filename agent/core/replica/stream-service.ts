@@ -36,9 +36,6 @@ export function describeLoss(first: number, last: number): string {
   return JSON.stringify({ first, last, count: last - first + 1 });
 }
 
-/** The limit on steps per command. With more steps, the results would not fit in the response that a session stores for a retry. */
-export const STEPS_MAX = 400;
-
 /** Gives any node access to the stream. */
 export interface StreamService {
   /** Rejects like `SqlService.query`. */
@@ -49,8 +46,8 @@ export interface StreamService {
   agenda(options: ObjectReadOptions): Promise<Agenda>;
   /** Rejects with `not-capturable`, or like `SqlService.execute`. */
   write(request: StreamRequest, options: { readonly timeoutMs: number }): Promise<StatementResult>;
-  /** Applies up to `STEPS_MAX` steps in one command, and resolves with a result for each. Rejects like `SqlService.execute`. */
-  step(steps: readonly StreamStep[], options: { readonly timeoutMs: number }): Promise<readonly StepResult[]>;
+  /** Rejects like `SqlService.execute`. */
+  step(step: StreamStep, options: { readonly timeoutMs: number }): Promise<StepResult>;
   /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
   reader(name: string | null, options: ObjectReadOptions): Promise<StreamReader | null>;
   /** See `StreamReadRequest`. Rejects like `SqlService.query`. */

@@ -74,7 +74,7 @@ export class AuditTrail implements Logger {
         const messages = this.#waiting
           .slice(0, BATCH_MAX)
           .map((payload) => ({ topic: AUDIT_TOPIC, payload, details: new Uint8Array(), isRetained: false }));
-        await stream.step([{ kind: "commit", reader: null, messages }], { timeoutMs: TIMEOUT_MS });
+        await stream.step({ kind: "commit", reader: null, messages }, { timeoutMs: TIMEOUT_MS });
         this.#waiting.splice(0, messages.length);
         if (this.#dropped > 0) this.#record("Audit: events left out.", { count: this.#dropped });
         this.#dropped = 0;

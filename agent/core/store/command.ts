@@ -18,7 +18,7 @@ import { OBJECT_KEY, STATEMENTS } from "./data/codecs.ts";
 import { KV_METHODS } from "./data/kv.ts";
 import type { ObjectWrite } from "./data/objects.ts";
 import { STREAM_REQUEST } from "./data/stream-request.ts";
-import type { Command, LoadCommand, SessionGuard } from "./data/types.ts";
+import type { Command, LoadCommand, SessionGuard, Write } from "./data/types.ts";
 
 export const SEED_BYTES = 16;
 
@@ -38,6 +38,11 @@ const objectWrite = union<ObjectWrite>({
   require: { key: OBJECT_KEY, revision },
   compact: { revision: uint },
 });
+const write = union<Write>({
+  sql: { session, transaction: bool, statements: STATEMENTS },
+  kv: { method: oneOf(KV_METHODS), request: bytes },
+  stream: { request: STREAM_REQUEST },
+});
 
 const UNSTAMPED: Variants<UnstampedCommand> = {
   load: {
@@ -46,13 +51,11 @@ const UNSTAMPED: Variants<UnstampedCommand> = {
     adds: optional(oneOf([true])),
     keysChunk: optional(nullable(bytes)),
   },
-  sql: { session, transaction: bool, statements: STATEMENTS },
+  batch: { session, of: oneOf(["sql", "kv", "stream"]), writes: list(write) },
   objects: { session, writes: list(objectWrite) },
-  kv: { session, method: oneOf(KV_METHODS), request: bytes },
   "open-session": {},
   "clock-leap": { leapMs: int },
   upgrade: { format: where(uint, "a format that this release knows", (format) => format <= FORMAT) },
-  stream: { session, request: STREAM_REQUEST },
 };
 
 /** The codec for a command that is forwarded to the leader. */
@@ -63,13 +66,11 @@ const seed = where(bytes, `a seed of ${SEED_BYTES} bytes`, ({ length }) => lengt
 /** The codec for a command in the Raft log. */
 export const COMMAND = union<Command>({
   load: { timeMs: uint, ...UNSTAMPED.load },
-  sql: { timeMs: uint, seed, ...UNSTAMPED.sql },
+  batch: { timeMs: uint, seed, ...UNSTAMPED.batch },
   objects: { timeMs: uint, ...UNSTAMPED.objects },
-  kv: { timeMs: uint, ...UNSTAMPED.kv },
   "open-session": { timeMs: uint },
   "clock-leap": { timeMs: uint, ...UNSTAMPED["clock-leap"] },
   upgrade: { timeMs: uint, ...UNSTAMPED.upgrade },
-  stream: { timeMs: uint, ...UNSTAMPED.stream },
 });
 
 /** Returns the decoded command if it ends a load, and null otherwise. */

@@ -3,12 +3,13 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Changes } from "./data/kv.ts";
 import type { PinnedState, SnapshotFileName } from "./data/snapshot.ts";
 import type {
+  BatchCommand,
   CommandResult,
   LogPosition,
   Query,
   QueryResponse,
   SessionGuard,
-  SqlCommand,
+  SqlWrite,
   StatementResult,
   StateRequest,
   StateResponse,
@@ -29,7 +30,7 @@ export interface WorkerMethods {
   query(query: Query): QueryResponse;
   readState(request: StateRequest): StateResponse;
   hasResponse(session: SessionGuard, timeMs: number): boolean;
-  dryRun(batch: DryRun): void;
+  dryRun(options: DryRun): void;
   /** This method and the following ones are documented in `StateMachine` and `PageGuard`. */
   checkpoint(vacuumPages: number): LogPosition;
   pin(): PinnedState;
@@ -61,9 +62,9 @@ export function callFailed(method: Method, reason: string): TrivetError {
 
 /** See `Store.dryRun`. */
 export interface DryRun {
-  readonly commands: readonly SqlCommand[];
+  readonly batch: BatchCommand<SqlWrite>;
   readonly limit: DryRunLimit;
-  /** Holds the index in `commands` of the last command that the worker started. It is shared memory, so it outlives the worker. */
+  /** Holds the position in the batch of the last write that the worker started. It is shared memory, so it outlives the worker. */
   readonly started: Int32Array;
 }
 
@@ -136,9 +137,10 @@ export type StoreState = Pick<
   | "terms"
 >;
 
-/** The known result of the statement at position `statement` in entry `index`. */
+/** The known result of a statement, by its entry, the position of its write in the batch, and its own position in that write. */
 export interface KnownResult {
   readonly index: number;
+  readonly write: number;
   readonly statement: number;
   readonly result: StatementResult;
 }

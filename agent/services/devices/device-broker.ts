@@ -11,7 +11,6 @@ import { formatUrl, type ListenAddress } from "../../platform/listen.ts";
 import { REJECTED_LOGIN } from "../../platform/logger.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
-import { Batcher } from "./batcher.ts";
 import { Boxes, type BoxesOptions, type News } from "./boxes.ts";
 import type { BrokerPresence } from "./brokers.ts";
 import { Client, type ClientContext } from "./client.ts";
@@ -24,6 +23,7 @@ import { type Message, MqttError, noticeOf, takenOver } from "./protocol.ts";
 import { Quotas } from "./quotas.ts";
 import { REFRESH_MS, type Session } from "./session.ts";
 import { SharedSubscriptions } from "./shared-subscriptions.ts";
+import { WriteQueue } from "./write-queue.ts";
 
 /** How long a stopping agent waits for the sessions' last positions to be saved. */
 const STOP_MS = 1_000;
@@ -146,7 +146,7 @@ export class DeviceBroker implements Service {
     };
     const context = {
       ...{ scope, stream, clock, nodeId, sentTopics, quotas: this.#quotas },
-      batcher: new Batcher(scope, stream),
+      writes: new WriteQueue(scope, stream),
       fanOut: new FanOut({ ...this.#options, scope }),
       boxes: new Boxes({ ...this.#options, scope, own, onChanged, onNews: this.#onNews.bind(this) }),
       figures: () => this.#listFigures(),
@@ -257,13 +257,13 @@ export class DeviceBroker implements Service {
 
   async #stop(): Promise<void> {
     const { clock, scope } = this.#options;
-    const { batcher, boxes } = this.#parts;
+    const { writes, boxes } = this.#parts;
     this.#url = "";
     // Give up the wills first, so that a client that connects to another box does not wait for this one.
     if ([...this.#clients].some(({ willDelayMs }) => willDelayMs !== null))
-      void batcher.write({ kind: "sweep", brokers: boxes.ids.slice(1), revoked: [] });
+      void writes.write({ kind: "sweep", brokers: boxes.ids.slice(1), revoked: [] });
     this.#disconnectAll("This box is stopping. Connect to another.");
-    await Promise.race([batcher.drain(), pauseAtMost(clock, STOP_MS, scope.signal)]);
+    await Promise.race([writes.drain(), pauseAtMost(clock, STOP_MS, scope.signal)]);
   }
 
   /** Logs a warning, with a rate limit for each subject: a burst of ten, then one a minute. */

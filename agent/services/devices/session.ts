@@ -11,10 +11,10 @@ import { type Clock, pause } from "../../platform/clock.ts";
 import { bool, list, struct, text, uint } from "../../platform/codec.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import type { Batcher, Writer } from "./batcher.ts";
 import type { Boxes } from "./boxes.ts";
 import { MqttError, sizeOf, takenOver } from "./protocol.ts";
 import type { Quotas } from "./quotas.ts";
+import type { WriteQueue, Writer } from "./write-queue.ts";
 
 /** A connected session is saved this often. A save extends its life only by its expiry plus `GRACE_MS`, so it expires if its box dies. */
 export const REFRESH_MS = 20 * 60_000;
@@ -71,7 +71,7 @@ const STATE = struct<State>({
 const NEW_STATE: State = { subscriptions: [], received: [], sent: 0, keepers: [] };
 
 export interface SessionContext {
-  readonly batcher: Batcher;
+  readonly writes: WriteQueue;
   readonly stream: StreamService;
   readonly boxes: Boxes;
   readonly quotas: Quotas;
@@ -137,7 +137,7 @@ export class Session implements Writer {
 
   /** Opens or resumes the session, and takes it over from any other connection. Rejects with an `MqttError`. */
   static async open(context: SessionContext, options: SessionOptions): Promise<Session> {
-    const { batcher, stream, quotas } = context;
+    const { writes, stream, quotas } = context;
     const { name, account, will } = options;
     let isOpen = false;
     try {
@@ -152,7 +152,7 @@ export class Session implements Writer {
     } catch (error) {
       // If the will was stored, it has replaced that of the client's previous connection, and nobody else would release it.
       const mayBeOpen = isOpen || !isTrivetError(error) || errorTraits(error.code).outcome === "unknown";
-      if (will && mayBeOpen) releaseWill(batcher, name, will, 0);
+      if (will && mayBeOpen) releaseWill(writes, name, will, 0);
       throw unavailable(error);
     }
   }
@@ -180,7 +180,7 @@ export class Session implements Writer {
     this.#isStateChanged = stored === null;
     // If a resumed session now ends with its connection, erase the stored state, so that no later connection can resume it.
     this.#isSaveDue = stored !== null && this.expiryMs === 0;
-    if (this.#isSaveDue) context.batcher.add(this);
+    if (this.#isSaveDue) context.writes.add(this);
   }
 
   get isFull(): boolean {
@@ -196,13 +196,13 @@ export class Session implements Writer {
     this.#queue.push(change);
     this.#queuedBytes += change.message ? sizeOf(change.message) : 0;
     this.#isStateChanged ||= change.hasState === true;
-    this.#context.batcher.add(this);
+    this.#context.writes.add(this);
   }
 
   /** Schedules a write within a second, which saves the position and postpones the session's expiry. */
   save(): void {
     this.#isSaveDue = true;
-    this.#context.batcher.addLater(this);
+    this.#context.writes.addLater(this);
   }
 
   /** Saves the session after its connection has ended. */
@@ -215,7 +215,7 @@ export class Session implements Writer {
   /** Call this after `end`. Publishes the will after `afterMs`, behind the session's last messages, or drops it for null. */
   releaseWill(afterMs: number | null): void {
     const { will } = this.#options;
-    if (will) releaseWill(this.#context.batcher, this.name, will, afterMs);
+    if (will) releaseWill(this.#context.writes, this.name, will, afterMs);
   }
 
   take(): ReturnType<Writer["take"]> {
@@ -265,7 +265,7 @@ export class Session implements Writer {
     this.#queuedBytes = 0;
     if (exceeded.quota === "states" || changes.some((change) => isAtFault(change) && !change.otherwise)) {
       this.#fail(error);
-      this.#context.batcher.add(this);
+      this.#context.writes.add(this);
     } else
       for (const change of [
         ...changes.map((each) => (isAtFault(each) && each.otherwise?.()) || each),
@@ -307,14 +307,14 @@ export class Session implements Writer {
  * has a will, it closes first. So its last messages and its will precede everything that the new connection publishes.
  */
 async function takeOver(
-  { batcher, boxes, clock }: SessionContext,
+  { writes, boxes, clock }: SessionContext,
   { name, account, isClean: isFresh, expiryMs, will }: SessionOptions,
 ): Promise<StepResult> {
   const state = expiryMs > 0 ? STATE.encode(NEW_STATE) : undefined;
   const step = { name, account, isFresh, position: NOWHERE, lifeMs: expiryMs + GRACE_MS, state, will };
   for (let attempt = 0; ; attempt++) {
     const pauseMs = HELD_PAUSES_MS[attempt];
-    const result = await batcher.write({ kind: "open", ...step, brokers: pauseMs ? boxes.ids : [] });
+    const result = await writes.write({ kind: "open", ...step, brokers: pauseMs ? boxes.ids : [] });
     if (result instanceof Error) throw result;
     const isHeld = result.outcome === "held";
     boxes.broadcast({ kind: "taken", name, owner: result.owner + Number(isHeld) });
@@ -324,12 +324,12 @@ async function takeOver(
 }
 
 function releaseWill(
-  batcher: Batcher,
+  writes: WriteQueue,
   name: string,
   { broker, connection }: Will,
   afterMs: number | null,
 ): void {
-  batcher.insist({ kind: "release", name, broker, connection, afterMs });
+  writes.insist({ kind: "release", name, broker, connection, afterMs });
 }
 
 function unavailable(error: unknown): MqttError {

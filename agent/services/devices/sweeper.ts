@@ -72,7 +72,7 @@ export class Sweeper implements Service {
     const hasChanged = agenda.brokers.some(([id, isRunning]) => isRunning !== brokers.includes(id));
     const leftMs = (agenda.dueMs ?? Infinity) - clock.wallMs();
     if (hasChanged || revoked.length > 0 || leftMs <= 0)
-      await stream.step([{ kind: "sweep", brokers, revoked }], TIMEOUT);
+      await stream.step({ kind: "sweep", brokers, revoked }, TIMEOUT);
     return brokers.length + agenda.brokers.length + missing.length > 0 || leftMs < IDLE_MS
       ? BUSY_MS
       : IDLE_MS;

@@ -8,6 +8,7 @@ import { pause, systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
+import { sqlWrite } from "../../unit/store/store-node.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
 /** Tests writes that a follower forwards to the leader: each is applied once, and only before its deadline. */
@@ -42,7 +43,7 @@ t.test(
     const { term } = leader.replica.raft;
     const send = (id: number): Promise<Uint8Array> => {
       const guard = { id: session, sequence: id };
-      const proposal = { kind: "sql", session: guard, transaction: false, statements: insert(id) } as const;
+      const proposal = { kind: "batch", session: guard, of: "sql", writes: [sqlWrite(insert(id))] } as const;
       const transport = trio.network.transportOf(follower.nodeId);
       const options = { timeoutMs: DEADLINE_MS, signal: new AbortController().signal };
       return transport.request(
@@ -164,7 +165,7 @@ t.test("a write that waits for an election needs a session only if another node 
   const unguarded = raft
     .entries(from, raft.lastIndex, Number.POSITIVE_INFINITY)
     .flatMap((entry) => (entry.kind === "command" ? [COMMAND.decode(entry.command)] : []))
-    .filter((command) => command.kind === "sql" && command.session === null);
+    .filter((command) => command.kind === "batch" && command.session === null);
   t.equal(unguarded.length, 1);
 });
 

@@ -4,6 +4,7 @@ import { fc } from "../../harness/fast-check.ts";
 import { parameter } from "../../harness/parameter.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import {
+  applyAll,
   configurationEntry,
   entry,
   objectsEntry,
@@ -111,7 +112,7 @@ t.test("apply() gives the same results for any commands, regardless of batches a
         const expected: CommandResult[] = [];
         const digests = new Map<number, ResultDigest>();
         for (const each of entries) {
-          expected.push(...(await one.store.apply([each])));
+          expected.push(...(await applyAll(one.store, [each])));
           digests.set(each.index, one.store.digest);
         }
         const compareDigests = () => t.same(other.store.digest, digests.get(other.store.applied.index));

@@ -1,6 +1,6 @@
 import t from "tap";
 import { parameter } from "../../harness/parameter.ts";
-import { entry, logOf, StoreNode } from "../../unit/store/store-node.ts";
+import { applyAll, entry, logOf, StoreNode } from "../../unit/store/store-node.ts";
 import { applyInBatches, INCIDENTS, type Incident } from "./incidents.ts";
 
 /** Covers every known source of nondeterminism: randomness, time and connection state. */
@@ -85,7 +85,7 @@ const LOG = logOf(
 
 t.test("apply() gives the same results and data, however the entries arrive", async (t) => {
   const reference = await StoreNode.create();
-  const expected = await reference.store.apply(LOG);
+  const expected = await applyAll(reference.store, LOG);
   const dump = await reference.dump();
   const { digest } = reference.store;
   t.equal(digest.index, LOG.length);
@@ -146,11 +146,11 @@ t.test("apply() resets last_insert_rowid() and changes() for each entry", async 
 t.test("apply() uses the time and the seed of the entry", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  const [[first] = []] = await node.store.apply([entry(1, ["SELECT unixepoch('subsec'), random()"])]);
-  const [[same] = []] = await node.store.apply([
+  const [[first] = []] = await applyAll(node.store, [entry(1, ["SELECT unixepoch('subsec'), random()"])]);
+  const [[same] = []] = await applyAll(node.store, [
     { ...entry(1, ["SELECT unixepoch('subsec'), random()"]), index: 2 },
   ]);
-  const [[other] = []] = await node.store.apply([entry(3, ["SELECT unixepoch('subsec'), random()"])]);
+  const [[other] = []] = await applyAll(node.store, [entry(3, ["SELECT unixepoch('subsec'), random()"])]);
   t.same(first, same);
   t.match(first, { values: [[1_700_000_001.234, 8117451300273366607n]] }, "these values must never change");
   t.notSame(first, other);

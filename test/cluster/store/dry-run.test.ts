@@ -1,16 +1,17 @@
 import { stat } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
-import type { SqlCommand, SqlStatement } from "../../../agent/core/store/data/types.ts";
+import type { SqlStatement, SqlWrite } from "../../../agent/core/store/data/types.ts";
 import type { DryRunResult } from "../../../agent/core/store/store.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import {
+  batchOf,
   ENDLESS,
   ENDLESS_WRITE,
   entry,
   StoreNode,
   sessionEntry,
-  sqlCommand,
+  sqlWrite,
   statement,
 } from "../../unit/store/store-node.ts";
 
@@ -189,16 +190,16 @@ t.test("dryRun() of a batch", async (t) => {
   await node.applyNext(sessionEntry);
   const id = node.store.applied.index;
   const command = (sql: string | SqlStatement, sequence?: number) =>
-    sqlCommand(0, [sql], false, sequence === undefined ? null : { id, sequence });
+    sqlWrite([sql], false, sequence === undefined ? null : { id, sequence });
   const insert = command("INSERT INTO t VALUES (1)");
   /** A batch also ends once it has run for a while, so a starved thread may stop before `expected`. */
   const untilEnd = async (
-    batch: readonly SqlCommand[],
+    writes: readonly SqlWrite[],
     expected: number,
     options = {},
   ): Promise<DryRunResult> => {
     for (let attempt = 1; ; attempt++) {
-      const result = await node.dryRunBatch(batch, options);
+      const result = await node.dryRunBatch(batchOf(0, writes), options);
       if (result.error !== null || result.passed >= expected || attempt === 20) return result;
     }
   };
@@ -230,7 +231,7 @@ t.test("dryRun() of a batch", async (t) => {
       node.store.hasResponse({ id, sequence }, 0, { timeoutMs: DEADLINE_MS });
     await node.applyNext((index) => entry(index, ["INSERT INTO t VALUES (1)"], false, { id, sequence: 1 }));
     t.strictSame([await hasResponse(1), await hasResponse(2)], [true, false]);
-    t.strictSame(await node.dryRunBatch([command(ENDLESS_WRITE, 1)]), { passed: 1, error: null });
+    t.strictSame(await node.dryRunBatch(batchOf(0, [command(ENDLESS_WRITE, 1)])), { passed: 1, error: null });
   });
 
   t.test("writes nothing to disk, and keeps the uncommitted entries", async (t) => {
@@ -243,7 +244,7 @@ t.test("dryRun() of a batch", async (t) => {
 
   t.test("fails in a closed store", async (t) => {
     await node.store.close();
-    t.match(await node.dryRunBatch([insert]), { passed: 0, error: { code: "store-closed" } });
+    t.match(await node.dryRunBatch(batchOf(0, [insert])), { passed: 0, error: { code: "store-closed" } });
   });
 });
 

@@ -1,8 +1,9 @@
 import { COMMAND } from "../../../agent/core/store/command.ts";
 import type { CommandResult, StoreEntry } from "../../../agent/core/store/data/types.ts";
+import { isBatchOf } from "../../../agent/core/store/data/types.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { runQuery } from "../../unit/store/query.ts";
-import { ENDLESS, type StoreNode } from "../../unit/store/store-node.ts";
+import { applyAll, batchOf, ENDLESS, type StoreNode } from "../../unit/store/store-node.ts";
 
 /** What happens to a node between entries; the outcome must not depend on it. */
 export type Incident = "nothing" | "reopen" | "checkpoint" | "kill" | "dryRun";
@@ -23,14 +24,14 @@ export async function applyInBatches(
 ): Promise<CommandResult[]> {
   const results: CommandResult[] = [];
   for (const [length, incident] of batches) {
-    results.push(...(await node.store.apply(entries.slice(results.length, results.length + length))));
+    results.push(...(await applyAll(node.store, entries.slice(results.length, results.length + length))));
     onBatch();
     if (incident === "reopen") await node.reopen();
     if (incident === "checkpoint") await node.store.checkpoint();
     if (incident === "kill") await killWorker(node);
     if (incident === "dryRun") await dryRun(node, entries.slice(results.length, results.length + 3));
   }
-  results.push(...(await node.store.apply(entries.slice(results.length))));
+  results.push(...(await applyAll(node.store, entries.slice(results.length))));
   onBatch();
   return results;
 }
@@ -38,9 +39,9 @@ export async function applyInBatches(
 /** Dry runs of the next commands: in order, and in reverse. */
 async function dryRun(node: StoreNode, next: readonly StoreEntry[]): Promise<void> {
   const commands = next.flatMap(({ command }) => (command === null ? [] : COMMAND.decode(command)));
-  const batch = commands.filter((command) => command.kind === "sql");
-  for (let rest = [...batch, ...batch.toReversed()]; rest.length > 0; ) {
-    const { passed, error } = await node.dryRunBatch(rest);
+  const writes = commands.filter((command) => isBatchOf("sql", command)).flatMap((batch) => batch.writes);
+  for (let rest = [...writes, ...writes.toReversed()]; rest.length > 0; ) {
+    const { passed, error } = await node.dryRunBatch(batchOf(node.store.applied.index + 1, rest));
     if (error !== null) throw error;
     rest = rest.slice(passed);
   }

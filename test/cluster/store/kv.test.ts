@@ -37,7 +37,7 @@ import {
 } from "../../unit/store/kv-model.ts";
 import { askKv, kvViewOf } from "../../unit/store/kv-model-answers.ts";
 import { drawKeyRange, KvRequests, NO_OPERATION } from "../../unit/store/kv-requests.ts";
-import { commandEntry, StoreNode, timeOf } from "../../unit/store/store-node.ts";
+import { batchOf, commandEntry, StoreNode, timeOf } from "../../unit/store/store-node.ts";
 import { killWorker } from "./incidents.ts";
 
 const LONG_TIMEOUT = { timeoutMs: DEADLINE_MS } as const;
@@ -46,7 +46,7 @@ const ALL = { key: bytesOf("\0"), rangeEnd: bytesOf("\0") };
 
 async function write(node: StoreNode, method: KvMethod, request: Uint8Array) {
   const [result] = await node.applyNext((index) =>
-    commandEntry(index, { kind: "kv", timeMs: timeOf(index), session: null, method, request }),
+    commandEntry(index, batchOf(index, [{ kind: "kv", method, request }])),
   );
   return result;
 }
@@ -416,7 +416,7 @@ t.test(
     let most = 0;
     for (let hour = 0; hour < 24; hour++) {
       const first = node.store.applied.index + 1;
-      const command = { kind: "kv", timeMs: timeOf(first), session: null, method: "put", request } as const;
+      const command = batchOf(first, [{ kind: "kv", method: "put", request }]);
       await node.store.apply(Array.from({ length: 360 }, (_, nth) => commandEntry(first + nth, command)));
       await compact();
       most = Math.max(most, (await mibOf("state.db")) + (await mibOf("state.db-wal")));

@@ -12,7 +12,14 @@ import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.t
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
-import { ENDLESS, ENDLESS_WRITE, entry, StoreNode, statement } from "../../unit/store/store-node.ts";
+import {
+  applyAll,
+  ENDLESS,
+  ENDLESS_WRITE,
+  entry,
+  StoreNode,
+  statement,
+} from "../../unit/store/store-node.ts";
 import { addsRow, crashEntry } from "./crash-log.ts";
 import { listObjects } from "./read-objects.ts";
 
@@ -272,7 +279,7 @@ t.test("apply() does not reapply an entry to the file that is ahead of the other
     t.same(node.store.newest, newest);
     // A snapshot would mix two positions, and its membership would match no position in the receiver's log.
     await t.rejects(node.store.openSnapshot(), { code: "snapshot-not-ready" });
-    const results = await node.store.apply(next);
+    const results = await applyAll(node.store, next);
     t.same(node.store.newest, newest);
     await (await node.store.openSnapshot()).close();
     t.equal(

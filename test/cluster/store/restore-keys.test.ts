@@ -16,7 +16,7 @@ import { cleanUpLoad, prepareLoad, readParts } from "../../../agent/core/store/w
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { transfer } from "../../unit/store/copy-snapshot.ts";
-import { commandEntry, StoreNode, sessionEntry, timeOf } from "../../unit/store/store-node.ts";
+import { batchOf, commandEntry, StoreNode, sessionEntry, timeOf } from "../../unit/store/store-node.ts";
 
 const LONG_TIMEOUT = { timeoutMs: DEADLINE_MS } as const;
 const DATABASE = { format: "database", leaveBytes: 0 } as const;
@@ -31,9 +31,7 @@ async function createNode(): Promise<StoreNode> {
 }
 
 const write = (node: StoreNode, method: KvMethod, request: Uint8Array) =>
-  node.applyNext((index) =>
-    commandEntry(index, { kind: "kv", timeMs: timeOf(index), session: null, method, request }),
-  );
+  node.applyNext((index) => commandEntry(index, batchOf(index, [{ kind: "kv", method, request }])));
 const put = (node: StoreNode, key: string, value: string, lease: bigint | number = 0) =>
   write(
     node,

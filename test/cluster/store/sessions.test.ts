@@ -6,12 +6,13 @@ import {
 } from "../../../agent/core/store/data/limits.ts";
 import type { CommandResult, SessionGuard } from "../../../agent/core/store/data/types.ts";
 import {
+  batchOf,
   commandEntry,
   entry,
   objectsEntry,
   StoreNode,
   sessionEntry,
-  sqlCommand,
+  sqlWrite,
   timeOf,
 } from "../../unit/store/store-node.ts";
 import { killWorker } from "./incidents.ts";
@@ -105,7 +106,9 @@ t.test("commands of a session", async (t) => {
   });
 
   t.test("dryRun() does not consume a sequence number", async (t) => {
-    await node.dryRunBatch([sqlCommand(0, ["INSERT INTO t VALUES (50, 50)"], false, { id, sequence: 50 })]);
+    await node.dryRunBatch(
+      batchOf(0, [sqlWrite(["INSERT INTO t VALUES (50, 50)"], false, { id, sequence: 50 })]),
+    );
     t.match(await execute(node, { id, sequence: 50 }, "INSERT INTO t VALUES (50, 50)"), [
       { kind: "changed" },
     ]);
@@ -117,14 +120,7 @@ t.test("session expiry", async (t) => {
   t.teardown(() => node.remove());
   const select = (sequence: number, id: number, timeMs: number) =>
     node.applyNext((index) =>
-      commandEntry(index, {
-        kind: "sql",
-        timeMs,
-        session: { id, sequence },
-        seed: new Uint8Array(16),
-        transaction: false,
-        statements: [{ sql: "SELECT 1", parameters: [] }],
-      }),
+      commandEntry(index, batchOf(index, [sqlWrite(["SELECT 1"], false, { id, sequence })], timeMs)),
     );
 
   t.test("apply() forgets one that was not used for SESSION_TTL_MS of the log's time", async (t) => {

@@ -12,7 +12,14 @@ import { systemClock } from "../../../agent/platform/clock.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { transfer } from "../../unit/store/copy-snapshot.ts";
 import { load, loadEntry } from "../../unit/store/load-database.ts";
-import { commandEntry, StoreNode, sessionEntry, statement, timeOf } from "../../unit/store/store-node.ts";
+import {
+  applyAll,
+  commandEntry,
+  StoreNode,
+  sessionEntry,
+  statement,
+  timeOf,
+} from "../../unit/store/store-node.ts";
 
 needPrograms("sqlite3");
 
@@ -436,7 +443,7 @@ t.test("a restore that is killed at any sync or rename is repeated from the log"
   for (const name of await readdir(copies)) {
     const killed = await StoreNode.open(join(copies, name));
     wasRestored.add("flat" in (await killed.dump()));
-    if (killed.store.applied.index < end.index) await killed.store.apply([end]);
+    if (killed.store.applied.index < end.index) await applyAll(killed.store, [end]);
     t.strictSame(
       [await killed.dump(), killed.store.digest],
       [expected, node.store.digest],

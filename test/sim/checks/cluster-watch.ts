@@ -151,7 +151,9 @@ export class ClusterWatch {
       this.logOf(memberId).durableTerm(index) === term,
       () => `${memberId} applied ${index}/${term} before its own log had it durably`,
     );
-    for (const { value } of written) {
+    const values = new Set(written.map(({ value }) => value));
+    check(values.size === written.length, () => `a write took effect twice in entry ${index}`);
+    for (const value of values) {
       const at = this.#writtenAt.get(value) ?? index;
       check(at === index, () => `the write of ${value} took effect twice: at ${at} and at ${index}`);
       this.#writtenAt.set(value, index);

@@ -1,36 +1,41 @@
 import { COMMAND } from "../../../agent/core/store/command.ts";
-import type { SqlCommand, StoreEntry } from "../../../agent/core/store/data/types.ts";
+import type { BatchCommand, StoreEntry } from "../../../agent/core/store/data/types.ts";
 import { check } from "./violation.ts";
 
-/** Checks that a command is applied to the data of its dry run: after the same command, with none in between. */
+/** Checks that a batch is applied to the data of its dry run, with no command in between, and only with the writes that passed. */
 export class DryRunWatch {
-  /** The predecessor of each command that passed, by their IDs. */
-  readonly #predecessors = new Map<string, string>();
+  /** For each batch that had a dry run, by its ID: the command before it, and how many of its writes passed. */
+  readonly #tested = new Map<string, { readonly after: string; readonly passed: number }>();
   #lastApplied = "";
 
-  passed(batch: readonly SqlCommand[]): void {
-    const ids = batch.map(idOf);
-    for (const [nth, id] of ids.entries()) this.#predecessors.set(id, ids[nth - 1] ?? this.#lastApplied);
+  passed(batch: BatchCommand, passed: number): void {
+    this.#tested.set(idOf(batch), { after: this.#lastApplied, passed });
   }
 
   applied({ index, command }: StoreEntry): void {
     if (command === null) return;
     const decoded = COMMAND.decode(command);
-    const id = decoded.kind === "sql" ? idOf(decoded) : `entry ${index}`;
-    const [expected, actual] = [this.#predecessors.get(id), this.#lastApplied];
+    const [id, writes] =
+      decoded.kind === "batch" ? [idOf(decoded), decoded.writes.length] : [`entry ${index}`, 0];
+    const actual = this.#lastApplied;
+    const { after, passed } = this.#tested.get(id) ?? { after: actual, passed: writes };
     check(
-      expected === undefined || expected === actual,
-      () => `entry ${index} had its dry run after ${expected}, and is applied after ${actual}`,
+      after === actual,
+      () => `entry ${index} had its dry run after ${after}, and is applied after ${actual}`,
+    );
+    check(
+      writes <= passed,
+      () => `entry ${index} has ${writes} writes, but only ${passed} passed their dry run`,
     );
     this.#lastApplied = id;
   }
 
   /** A snapshot has replaced the data, so entries were skipped. */
   installed(): void {
-    this.#predecessors.clear();
+    this.#tested.clear();
   }
 }
 
-function idOf({ seed }: SqlCommand): string {
+function idOf({ seed }: BatchCommand): string {
   return Buffer.from(seed).toString("hex");
 }

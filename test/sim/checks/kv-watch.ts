@@ -42,7 +42,7 @@ export class KvWatch {
   applied(memberId: string, entry: StoreEntry, state: KvState, { kvEvents }: Effect): void {
     const { index } = entry;
     const known = this.#revisions.get(index);
-    const wanted = known ?? this.#state.revision + Math.sign(kvEvents.length);
+    const wanted = known ?? this.#state.revision + new Set(kvEvents.map(({ revision }) => revision)).size;
     check(
       state.revision === wanted,
       () => `${memberId} has revision ${state.revision} after entry ${index}, not ${wanted}`,

@@ -1,5 +1,5 @@
 import { COMMAND } from "../../../agent/core/store/command.ts";
-import type { StoreEntry } from "../../../agent/core/store/data/types.ts";
+import { isBatchOf, type StoreEntry } from "../../../agent/core/store/data/types.ts";
 import type { KvState } from "../../unit/store/kv-model.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
 import { check } from "./violation.ts";
@@ -36,7 +36,7 @@ export class LeaseWatch {
   applied({ term, command }: StoreEntry, before: KvState, after: KvState): void {
     if (command === null || after.leases.length >= before.leases.length) return;
     const decoded = COMMAND.decode(command);
-    if (decoded.kind !== "kv" || decoded.method !== "lease-expire") return;
+    if (!isBatchOf("kv", decoded) || decoded.writes[0]?.method !== "lease-expire") return;
     if (after.revision > before.revision) {
       // mark: leases: one expires with its keys
     }

@@ -21,7 +21,8 @@ export class ValueWatch {
 
   /** Records the writes of one entry, which another member may have applied already. */
   happened(index: number, written: readonly Written[]): void {
-    for (const { key, value } of written) {
+    // An entry is applied as a whole, so a reader can see only the last value that it gives to a key.
+    for (const [key, value] of new Map(written.map(({ key, value }) => [key, value]))) {
       const values = this.#values.get(key) ?? [...NEVER_WRITTEN];
       this.#values.set(key, values);
       if ((values.at(-1)?.index ?? 0) < index) values.push({ index, value });

@@ -32,12 +32,14 @@ export class WrongResults {
 
   /** Returns a wrong result to use instead of `result`, or (usually) null. */
   replacementOf(result: CommandResult): CommandResult | null {
-    if (!result.some(({ kind }) => kind === "changed")) return null;
+    const [batch] = result;
+    if (batch?.kind !== "batch" || !batch.results.flat().some(({ kind }) => kind === "changed")) return null;
     const isDrawn = this.#rate > 0 && this.#random.isTrue(this.#rate) && this.#mayErr();
     if (!isDrawn && !this.#isForced) return null;
     this.#isForced = false;
-    return result.map((each) => {
-      return each.kind === "changed" ? { ...each, lastInsertId: 1 + this.#number } : each;
-    });
+    const results = batch.results.map((write) =>
+      write.map((each) => (each.kind === "changed" ? { ...each, lastInsertId: 1 + this.#number } : each)),
+    );
+    return [{ kind: "batch", results }];
   }
 }

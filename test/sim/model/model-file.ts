@@ -4,16 +4,18 @@ import { COMMAND } from "../../../agent/core/store/command.ts";
 import { keyToString } from "../../../agent/core/store/data/kv.ts";
 import type { ObjectEvent } from "../../../agent/core/store/data/objects.ts";
 import type {
+  BatchCommand,
   Command,
   CommandResult,
-  KvCommand,
+  KvWrite,
   LogPosition,
   ObjectsCommand,
   SessionGuard,
-  SqlCommand,
+  SqlWrite,
   StoredConfiguration,
   StoreEntry,
-  StreamCommand,
+  StreamWrite,
+  Write,
 } from "../../../agent/core/store/data/types.ts";
 import { EMPTY_KV, type KvState, type ModelEvent, stepKv } from "../../unit/store/kv-model.ts";
 import type { Written } from "../checks/value-watch.ts";
@@ -253,6 +255,7 @@ function take(content: Content, entry: StoreEntry, effect: Effect, wrong: Comman
 }
 
 function describeResult(result: CommandResult[number]): string {
+  if (result.kind === "batch") return result.results.map((each) => each.map(describeResult)).join(";");
   return result.kind === "kv" ? `${result.revision} ${keyToString(result.response)}` : JSON.stringify(result);
 }
 
@@ -267,8 +270,8 @@ function runCommand(content: Content, index: number, command: Command, kind: Fil
     case "open-session":
       content.sessions.open(index, timeMs);
       return { ...NO_EFFECT, result: [{ kind: "session", id: index }] };
-    case "sql":
-      return kind === "app" ? runSql(content, command) : NO_EFFECT;
+    case "batch":
+      return kind === (command.of === "kv" ? "state" : "app") ? runBatch(content, command) : NO_EFFECT;
     case "clock-leap":
       moveDates(content, command.leapMs);
       return NO_EFFECT;
@@ -276,36 +279,44 @@ function runCommand(content: Content, index: number, command: Command, kind: Fil
       throw new Error("the model knows only one format");
     case "load":
       throw new Error("the model loads no databases");
-    case "stream":
-      return kind === "app" ? publish(content, command) : NO_EFFECT;
-    case "kv":
-      return kind === "state" ? writeKv(content, command) : NO_EFFECT;
     case "objects":
       return kind === "state" ? writeObjects(content, index, command) : NO_EFFECT;
   }
 }
 
-function runSql(content: Content, { session, statements, timeMs }: SqlCommand): Effect {
-  const written: Written[] = [];
-  const runAll = () => statements.map((statement) => runOperation(content, operationOf(statement), written));
+/** The seed decides whether the batch ends early, as a real one does when its results are large. */
+function runBatch(content: Content, { session, writes, timeMs, seed }: BatchCommand): Effect {
+  const [written, kvEvents]: [Written[], ModelEvent[]] = [[], []];
+  const runWrite = (write: Write): CommandResult => {
+    if (write.kind === "kv") return writeKv(content, write, timeMs, kvEvents);
+    return write.kind === "sql" ? runSql(content, write, timeMs, written) : publish(content, write);
+  };
+  const runAll = (): CommandResult => {
+    const results = writes.slice(0, (seed[15] ?? 0) < 32 ? 1 : writes.length).map(runWrite);
+    return [{ kind: "batch", results }];
+  };
   const result = session === null ? runAll() : content.sessions.guard(session, timeMs, runAll);
-  return { ...NO_EFFECT, result, written };
+  return { ...NO_EFFECT, result, written, kvEvents };
 }
 
-function publish(content: Content, { session, timeMs, request }: StreamCommand): Effect {
-  if (request.kind === "fork") return NO_EFFECT;
-  const [step] = request.kind === "steps" ? request.steps : [];
-  if (step?.kind !== "commit") throw new Error("the model's stream only takes messages");
-  const append = (): CommandResult => {
-    const last = content.stream.at(-1)?.[0] ?? 0;
-    const added = step.messages.map(({ topic }, nth) => [last + nth + 1, topic] as const);
-    content.stream = [...content.stream, ...added].slice(-STREAM_LENGTH);
-    return [{ kind: "rows", columns: [], types: [], values: [[0, 0]] }];
-  };
-  return {
-    ...NO_EFFECT,
-    result: session === null ? append() : content.sessions.guard(session, timeMs, append),
-  };
+function runSql(
+  content: Content,
+  { session, statements }: SqlWrite,
+  timeMs: number,
+  written: Written[],
+): CommandResult {
+  const runAll = () => statements.map((statement) => runOperation(content, operationOf(statement), written));
+  return session === null ? runAll() : content.sessions.guard(session, timeMs, runAll);
+}
+
+function publish(content: Content, { request }: StreamWrite): CommandResult {
+  if (request.kind === "fork") return [];
+  if (request.kind !== "step" || request.step.kind !== "commit")
+    throw new Error("the model's stream only takes messages");
+  const last = content.stream.at(-1)?.[0] ?? 0;
+  const added = request.step.messages.map(({ topic }, nth) => [last + nth + 1, topic] as const);
+  content.stream = [...content.stream, ...added].slice(-STREAM_LENGTH);
+  return [{ kind: "step", outcome: "done", owner: 0, exceeded: null }];
 }
 
 function writeObjects(content: Content, index: number, command: ObjectsCommand): Effect {
@@ -320,19 +331,13 @@ function writeObjects(content: Content, index: number, command: ObjectsCommand):
   return { ...NO_EFFECT, result, events };
 }
 
-function writeKv(content: Content, command: KvCommand): Effect {
-  const { session, timeMs } = command;
-  let kvEvents: readonly ModelEvent[] = [];
-  const write = (): CommandResult => {
-    const { state, output, events } = stepKv(content.kv, command, timeMs);
-    content.kv = state;
-    kvEvents = events;
-    if (typeof output === "string")
-      return [{ kind: "error", code: output, message: `the model says ${output}` }];
-    return [{ kind: "kv", revision: output.revision, response: new Uint8Array(output.response) }];
-  };
-  const result = session === null ? write() : content.sessions.guard(session, timeMs, write);
-  return { ...NO_EFFECT, result, kvEvents };
+function writeKv(content: Content, write: KvWrite, timeMs: number, kvEvents: ModelEvent[]): CommandResult {
+  const { state, output, events } = stepKv(content.kv, write, timeMs);
+  content.kv = state;
+  kvEvents.push(...events);
+  if (typeof output === "string")
+    return [{ kind: "error", code: output, message: `the model says ${output}` }];
+  return [{ kind: "kv", revision: output.revision, response: new Uint8Array(output.response) }];
 }
 
 /** See `ClockLeapCommand`. */

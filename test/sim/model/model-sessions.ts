@@ -60,6 +60,8 @@ function refusal(code: string): CommandResult {
 
 /** JSON has turned the bytes into a plain object. */
 function reviveBytes(result: CommandResult[number]): CommandResult[number] {
+  if (result.kind === "batch")
+    return { ...result, results: result.results.map((each) => each.map(reviveBytes)) };
   return result.kind === "kv"
     ? { ...result, response: Uint8Array.from(Object.values(result.response)) }
     : result;

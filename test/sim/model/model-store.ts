@@ -16,13 +16,14 @@ import type {
 } from "../../../agent/core/store/data/snapshot.ts";
 import { MESSAGE_BODY } from "../../../agent/core/store/data/stream.ts";
 import type {
+  BatchCommand,
   CommandResult,
   LogPosition,
   Query,
   ResponseTo,
   ResultDigest,
   SessionGuard,
-  SqlCommand,
+  SqlWrite,
   StateRequest,
   StateResponse,
   StoredConfiguration,
@@ -151,13 +152,14 @@ export class ModelStore implements Store {
     return this.#work.do("read", read, timeoutMs);
   }
 
-  /** The seeds of the commands decide where a batch ends early, and where it fails. */
-  dryRun(commands: readonly SqlCommand[], { timeoutMs }: DryRunOptions): Promise<DryRunResult> {
+  /** The seed decides where a batch ends early, and where it fails. */
+  dryRun(batch: BatchCommand<SqlWrite>, { timeoutMs }: DryRunOptions): Promise<DryRunResult> {
     const dryRun = (): DryRunResult => {
-      const end = commands.findIndex(({ seed }, nth) => nth > 0 && (seed[0] ?? 0) < 32);
-      const passed = end < 0 ? commands.length : end;
-      this.#dryRuns.passed(commands.slice(0, passed));
-      const fails = (commands[passed]?.seed[0] ?? 255) < 8;
+      const { writes, seed } = batch;
+      const end = writes.findIndex((_, nth) => (seed[nth] ?? 0) < (nth > 0 ? 64 : 4));
+      const passed = end < 0 ? writes.length : end;
+      this.#dryRuns.passed(batch, passed);
+      const fails = end >= 0 && (seed[end] ?? 0) < 16;
       return {
         passed,
         error: fails ? new TrivetError("store-busy", "The model has failed a dry run.") : null,

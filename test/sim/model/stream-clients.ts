@@ -59,9 +59,12 @@ export class StreamClients {
         isRetained: false,
       }));
       const before = stream.topics.length;
-      const writing = node.service.step([{ kind: "commit", reader: null, messages }], {
-        timeoutMs: TIMEOUT_MS,
-      });
+      const writing = node.service.step(
+        { kind: "commit", reader: null, messages },
+        {
+          timeoutMs: TIMEOUT_MS,
+        },
+      );
       const end = await this.#tally.count("publish", node.process.whileAlive(writing)).catch(endOfWrite);
       if (end === "refused") stream.refused(topics);
       else if (end !== "unknown") stream.acknowledged(topics, before);

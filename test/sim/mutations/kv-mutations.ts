@@ -20,14 +20,14 @@ export const KV_MUTATIONS: readonly Mutation[] = [
     name: "a write to the key space is repeated without its session",
     file: "core/replica/client/leader-client.ts",
     find: "{ ...proposal, session }",
-    replace: 'proposal.kind === "kv" ? proposal : { ...proposal, session }',
+    replace: 'proposal.of === "kv" ? proposal : { ...proposal, session }',
     seeds: 200,
   },
   {
     name: "a message of the stream is repeated without its session",
     file: "core/replica/client/leader-client.ts",
     find: "{ ...proposal, session }",
-    replace: 'proposal.kind === "stream" ? proposal : { ...proposal, session }',
+    replace: 'proposal.of === "stream" ? proposal : { ...proposal, session }',
     seeds: 400,
   },
   {

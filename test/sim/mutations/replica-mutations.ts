@@ -12,9 +12,38 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "send a write again whose answer was lost",
     file: "core/replica/client/leader-client.ts",
-    find: '{ ...proposal, session }, deadline, "own"',
-    replace: 'proposal, deadline, "own"',
+    find: "{ ...proposal, session }",
+    replace: "proposal",
     seeds: 30,
+  },
+  {
+    name: "acknowledge all of a batch that was applied in part",
+    file: "core/replica/client/write-batcher.ts",
+    find: "const { results } = result;",
+    replace:
+      "const results = batch.map((_, nth) => result.results[nth] ?? result.results[0]).filter(Boolean);",
+    seeds: 100,
+  },
+  {
+    name: "apply the front of a batch twice",
+    file: "core/replica/client/write-batcher.ts",
+    find: "const { results } = result;",
+    replace: "const results = result.results.length < batch.length ? [] : result.results;",
+    seeds: 100,
+  },
+  {
+    name: "put the writes of a batch in doubt into a new batch",
+    file: "core/replica/client/leader-client.ts",
+    find: "this.call(later, { ...request, extend: undefined }, true)",
+    replace: "Promise.reject(noLeader())",
+    seeds: 300,
+  },
+  {
+    name: "append the writes that follow the end of a dry run",
+    file: "core/replica/member/proposer.ts",
+    find: "(proposal, nth) => nth === passed ||",
+    replace: "(proposal, nth) =>",
+    seeds: 300,
   },
   {
     name: "answer a proposal by its index alone",
@@ -52,7 +81,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     file: "core/replica/client/leader-client.ts",
     find: "PROPOSE_REQUEST.encode({ term: leader.term, proposal })",
     replace:
-      'PROPOSE_REQUEST.encode({ term: leader.term, proposal: proposal.kind === "sql" ? { ...proposal, session: null } : proposal })',
+      'PROPOSE_REQUEST.encode({ term: leader.term, proposal: proposal.of === "sql" ? { ...proposal, writes: proposal.writes.map((write) => ({ ...write, session: null })) } : proposal })',
     seeds: 30,
   },
   {
@@ -120,7 +149,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     find: "await this.#leader.propose(BARRIER, deadline)",
     replace: `
       await this.#leader.call(deadline, {
-        repetition: "harmless",
+        isWrite: false,
         local: () => new Promise(() => undefined),
         remote: () => new Promise(() => undefined),
       })

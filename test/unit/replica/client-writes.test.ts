@@ -4,6 +4,7 @@ import { ClientWrites } from "../../../agent/core/replica/member/client-writes.t
 import { COMMAND } from "../../../agent/core/store/command.ts";
 import { TXN_REQUEST, type TxnRequest } from "../../../agent/core/store/data/kv-messages.ts";
 import type { ObjectWrite } from "../../../agent/core/store/data/objects.ts";
+import { batchOf } from "../store/store-node.ts";
 
 const isOwn = (write: ObjectWrite): boolean =>
   write.kind === "put" && ["node", "kubernetes"].includes(write.key.kind);
@@ -51,7 +52,7 @@ t.test("existUpTo() ignores the automatic writes of the built-in Kubernetes", as
     const request = TXN_REQUEST.encode({
       success: [{ put: { key: Buffer.from(key) } }],
     } as unknown as TxnRequest);
-    return COMMAND.encode({ kind: "kv", timeMs: 1, session: null, method: "txn", request });
+    return COMMAND.encode(batchOf(1, [{ kind: "kv", method: "txn", request }]));
   };
   const counts = (first: Uint8Array, key: string): boolean =>
     new ClientWrites(logOf([first, create(key)], 2), isOwn).existUpTo(2);

@@ -2,11 +2,12 @@ import { t } from "tap";
 import { type DiskState, DiskWatch } from "../../../agent/core/replica/disk-state.ts";
 import { DiskPressure } from "../../../agent/core/replica/health/disk-pressure.ts";
 import type { MemberReport } from "../../../agent/core/replica/health/member-reports.ts";
-import { BARRIER, type Proposal } from "../../../agent/core/replica/proposal.ts";
+import { checkProposal, type Proposal } from "../../../agent/core/replica/proposal.ts";
 import { InvariantError } from "../../../agent/platform/invariant.ts";
 import type { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
+import { sqlWrite } from "../store/store-node.ts";
 
 type ReplicaPart = ConstructorParameters<typeof DiskPressure>[0]["replica"];
 
@@ -57,7 +58,7 @@ class Scene {
       proposer: {
         limitWrites: () => undefined,
         refuseWrites: (refusal) => {
-          this.refusal = (proposal = BARRIER) => refusal(proposal);
+          this.refusal = (proposal = checkProposal(sqlWrite([]))) => refusal(proposal);
         },
       },
       status: () => ({ voters: ["a", "b", "c", "d"], peers }),

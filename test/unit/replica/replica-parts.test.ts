@@ -12,6 +12,7 @@ import type { Clock } from "../../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { batchOf } from "../store/store-node.ts";
 
 t.test("RaftTime follows the clock while nothing is late", async (t) => {
   const time = new RaftTime({ nowMs: 1_000, slackMs: 150 });
@@ -37,14 +38,7 @@ type ReadableLog = Parameters<LogTime["next"]>[0];
 
 function logWith(term: number, timesMs: readonly number[]): ReadableLog {
   const commands = timesMs.map((timeMs, nth): Entry => {
-    const command = COMMAND.encode({
-      kind: "sql",
-      timeMs,
-      session: null,
-      seed: new Uint8Array(16),
-      transaction: false,
-      statements: [],
-    });
+    const command = COMMAND.encode(batchOf(0, [], timeMs));
     return { kind: "command", index: nth + 1, term, command };
   });
   const entries: readonly Entry[] = [...commands, { kind: "noop", index: commands.length + 1, term }];

@@ -16,7 +16,10 @@ import { KEY_RECORD_BODY } from "../../../agent/core/security/keys/key-record.ts
 import { COMMAND } from "../../../agent/core/store/command.ts";
 import { KV_METHODS } from "../../../agent/core/store/data/kv.ts";
 import { SNAPSHOT_FILES } from "../../../agent/core/store/data/snapshot.ts";
+import type { StreamStep } from "../../../agent/core/store/data/stream.ts";
+import type { StreamRequest } from "../../../agent/core/store/data/types.ts";
 import type { Codec } from "../../../agent/platform/codec.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
 import { FORMAT_1 } from "./format-1.ts";
 
@@ -64,8 +67,27 @@ function pin<T>(
 }
 
 const timeMs = 1_700_000_000_000;
+const batch = { kind: "batch", timeMs, seed: Buffer.alloc(16, 1), session } as const;
+const sql = { kind: "sql", session, transaction: true, statements } as const;
+const steps: readonly StreamStep[] = [
+  { kind: "open", isFresh: true, name: "r", position: 1, lifeMs: null },
+  {
+    kind: "commit",
+    reader: { owner: 2, name: "r", position: 3, lifeMs: 4, state: Buffer.of(5) },
+    messages: [{ topic: "t", payload: Buffer.of(6), details: Buffer.of(7), isRetained: false }],
+    account: { name: "a", share: 8 },
+  },
+  { kind: "release", name: "r", afterMs: null, broker: "b", connection: 9 },
+  { kind: "sweep", brokers: ["b"], revoked: ["a"] },
+];
+const requests: readonly StreamRequest[] = [
+  { kind: "capture", table: "t", isOn: true },
+  { kind: "configure", tables: ["t"], limitBytes: 5, retainedBytesMax: 6, readersMax: 7 },
+  { kind: "check", table: "t", buckets: [1, 255] },
+  ...steps.map((step) => ({ kind: "step", step }) as const),
+];
 pin("commands", COMMAND, [
-  { kind: "sql", timeMs, seed: Buffer.alloc(16, 1), session, transaction: true, statements },
+  { ...batch, of: "sql", writes: [sql] },
   {
     kind: "objects",
     timeMs,
@@ -77,37 +99,13 @@ pin("commands", COMMAND, [
       { kind: "compact", revision: 6 },
     ],
   },
-  { kind: "kv", timeMs, session, method: "txn", request: data },
+  { ...batch, of: "kv", writes: [{ kind: "kv", method: "txn", request: data }] },
   { kind: "load", timeMs, session, chunk: data, keysChunk: null },
   { kind: "load", timeMs, session, chunk: null, adds: true },
   { kind: "open-session", timeMs },
   { kind: "clock-leap", timeMs, leapMs: -9 },
   { kind: "upgrade", timeMs, format: 1 },
-  { kind: "stream", timeMs, session, request: { kind: "capture", table: "t", isOn: true } },
-  {
-    kind: "stream",
-    timeMs,
-    session,
-    request: { kind: "configure", tables: ["t"], limitBytes: 5, retainedBytesMax: 6, readersMax: 7 },
-  },
-  { kind: "stream", timeMs, session, request: { kind: "check", table: "t", buckets: [1, 255] } },
-  {
-    ...{ kind: "stream", timeMs, session },
-    request: {
-      kind: "steps",
-      steps: [
-        { kind: "open", isFresh: true, name: "r", position: 1, lifeMs: null },
-        {
-          kind: "commit",
-          reader: { owner: 2, name: "r", position: 3, lifeMs: 4, state: Buffer.of(5) },
-          messages: [{ topic: "t", payload: Buffer.of(6), details: Buffer.of(7), isRetained: false }],
-          account: { name: "a", share: 8 },
-        },
-        { kind: "release", name: "r", afterMs: null, broker: "b", connection: 9 },
-        { kind: "sweep", brokers: ["b"], revoked: ["a"] },
-      ],
-    },
-  },
+  { ...batch, of: "stream", writes: requests.map((request) => ({ kind: "stream", request }) as const) },
 ]);
 t.test("format 1: the order of the key space's methods", async (t) => {
   t.equal(
@@ -116,7 +114,7 @@ t.test("format 1: the order of the key space's methods", async (t) => {
   );
 });
 pin("proposals", PROPOSE_REQUEST, [
-  { term: 2, proposal: { kind: "sql", session, transaction: false, statements } },
+  { term: 2, proposal: { kind: "batch", session, of: "sql", writes: [sql] } },
 ]);
 pin("results", APPLIED, [
   {
@@ -128,7 +126,13 @@ pin("results", APPLIED, [
       { kind: "session", id: 3 },
       { kind: "objects", revision: 4, uids: ["u"] },
       { kind: "kv", revision: 5, response: data },
+      { kind: "step", outcome: "refused", owner: 6, exceeded: { quota: "unsent", isShare: true } },
     ],
+  },
+  {
+    position,
+    result: [{ kind: "batch", results: [[{ kind: "session", id: 3 }]] }],
+    refusals: [null, new TrivetError("disk-full", "m")],
   },
 ]);
 

@@ -15,11 +15,11 @@ function start() {
     clock,
     "till-1",
   );
-  const step: StreamService["step"] = async (steps) => {
+  const step: StreamService["step"] = async (given) => {
     if (!found.hasQuorum) throw new TrivetError("no-leader", "There is no leader.");
-    for (const { payload } of steps.flatMap((each) => (each.kind === "commit" ? each.messages : [])))
+    for (const { payload } of given.kind === "commit" ? given.messages : [])
       found.events.push(JSON.parse(Buffer.from(payload).toString()));
-    return [];
+    return { outcome: "done", owner: 0, exceeded: null };
   };
   trail.start(testScope(clock), { step });
   return Object.assign(found, { trail });

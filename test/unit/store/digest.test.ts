@@ -1,7 +1,15 @@
 import t from "tap";
 import type { ObjectWrite } from "../../../agent/core/store/data/objects.ts";
 import type { StoreEntry } from "../../../agent/core/store/data/types.ts";
-import { configurationEntry, entry, objectsEntry, StoreNode, sessionEntry, timeOf } from "./store-node.ts";
+import {
+  applyAll,
+  configurationEntry,
+  entry,
+  objectsEntry,
+  StoreNode,
+  sessionEntry,
+  timeOf,
+} from "./store-node.ts";
 
 const put: ObjectWrite = {
   kind: "put",
@@ -32,7 +40,7 @@ t.test("format 1: Store.digest", async (t) => {
     "0 f5a5fd42d16a20302798ef6ed309979b43003d2320d9f0e8ea9831a92759fb4b",
     "SHA-256 of 64 zeros",
   );
-  t.equal(await digestOf(LOG), "5 be1548d9639774786f822fa590652c64fc60846e13a7bfa6fe19b9265901ef08");
+  t.equal(await digestOf(LOG), "5 22141a4b7b9e482a22b0c8056d1a4483319b4370552d31797686e703a1f3b662");
 });
 
 t.test("Store.digest reflects every difference in the results", async (t) => {
@@ -55,7 +63,7 @@ t.test("Store.configuration is the newest that was applied", async (t) => {
   t.equal(node.store.configuration, null);
   await node.store.apply([configurationEntry(1, "one")]);
   const both = { ...entry(2, ["SELECT 1"]), configuration: Buffer.from("two") };
-  t.match(await node.store.apply([both]), [[{ values: [[1]] }]], "an entry may have a command too");
+  t.match(await applyAll(node.store, [both]), [[{ values: [[1]] }]], "an entry may have a command too");
   await node.execute(["CREATE TABLE t (a)"]);
   for (const reopen of [async () => undefined, () => node.reopen()]) {
     await reopen();

@@ -3,7 +3,7 @@ import { join } from "node:path";
 import t, { type Test } from "tap";
 import type { CommandResult, SqlStatement } from "../../../agent/core/store/data/types.ts";
 import { checkStatement } from "../../../agent/core/store/sql/sql-check.ts";
-import { entry, StoreNode, statement } from "./store-node.ts";
+import { applyAll, entry, StoreNode, statement } from "./store-node.ts";
 
 const countingWorker = new URL("./faulty-worker.js", import.meta.url);
 
@@ -41,7 +41,7 @@ t.test("an INSERT that runs out of rowids affects nothing else", async (t) => {
       entry(2 + 2 * nth, [INTO_FULL]),
       entry(3 + 2 * nth, [`INSERT INTO u VALUES (${nth})`]),
     ]).flat();
-    const results = await node.store.apply(log);
+    const results = await applyAll(node.store, log);
     for (const result of results.filter((_, nth) => nth % 2 === 0)) t.match(result, [FAILED]);
     t.same(await node.rows("SELECT count(*), count(DISTINCT a) FROM u"), [[20, 20]]);
   });
@@ -102,13 +102,13 @@ t.test("a lost transaction restarts the worker, and no entry is lost or applied 
     entry(5, ["INSERT INTO f VALUES ('three')"]),
   ];
   await node.store.apply(log.slice(0, 1));
-  const atOnce = await node.store.apply(log.slice(1));
+  const atOnce = await applyAll(node.store, log.slice(1));
   t.same(atOnce.map(kindsOf), [["changed"], ["changed"], ["changed", "error", "changed"], ["changed"]]);
   t.match(atOnce[2]?.[1], FAILED);
   t.equal(await countWorkers(node), 2);
 
   const byOne: CommandResult[] = [];
-  for (const each of log) byOne.push(...(await other.store.apply([each])));
+  for (const each of log) byOne.push(...(await applyAll(other.store, [each])));
   t.same(atOnce, byOne.slice(1));
   t.same(node.store.digest, other.store.digest);
   await node.reopen();

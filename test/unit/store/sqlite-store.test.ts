@@ -12,7 +12,7 @@ import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.t
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "./query.ts";
-import { entry, logOf, StoreNode, statement } from "./store-node.ts";
+import { applyAll, entry, logOf, StoreNode, statement } from "./store-node.ts";
 
 t.test("values", async (t) => {
   const node = await StoreNode.create();
@@ -303,14 +303,14 @@ t.test("positions", async (t) => {
 
   t.test("applied advances with every entry, with or without a command", async (t) => {
     t.same(node.store.applied, { index: 0, term: 0 });
-    const results = await node.store.apply([
+    const results = await applyAll(node.store, [
       { index: 1, term: 1, command: null },
       entry(2, ["CREATE TABLE t (a)"]),
       { index: 3, term: 4, command: null },
     ]);
     t.match(results, [[], [{ kind: "changed" }], []]);
     t.same(node.store.applied, { index: 3, term: 4 });
-    t.same(await node.store.apply([]), []);
+    t.same(await applyAll(node.store, []), []);
   });
 
   t.test("close() keeps the position, and what was applied", async (t) => {
@@ -332,7 +332,7 @@ t.test("positions", async (t) => {
     const entries = Array.from({ length: 9_000 }, (_, nth) =>
       entry(5 + nth, [statement("INSERT INTO t VALUES (?)", [nth])]),
     );
-    const results = await node.store.apply(entries);
+    const results = await applyAll(node.store, entries);
     t.equal(results.length, entries.length);
     t.ok(results.every(([result]) => result?.kind === "changed"));
     t.same(await node.rows("SELECT count(*), count(DISTINCT a) FROM t"), [[9_001, 9_000]]);
@@ -343,7 +343,7 @@ t.test("positions", async (t) => {
     const entries = Array.from({ length: 20 }, (_, nth) =>
       entry(first + nth, [`SELECT ${nth}, zeroblob(900000)`]),
     );
-    const results = await node.store.apply(entries);
+    const results = await applyAll(node.store, entries);
     t.same(
       results.map(([result]) => result?.kind === "rows" && result.values[0]?.[0]),
       [...entries.keys()],

@@ -5,14 +5,16 @@ import { COMMAND } from "../../../agent/core/store/command.ts";
 import { QUERY_MEMORY_MAX, WRITTEN_BYTES_MAX } from "../../../agent/core/store/data/limits.ts";
 import type { ObjectWrite } from "../../../agent/core/store/data/objects.ts";
 import type {
+  BatchCommand,
   Command,
   CommandResult,
   SessionGuard,
-  SqlCommand,
   SqlStatement,
   SqlValue,
+  SqlWrite,
   StatementResult,
   StoreEntry,
+  Write,
 } from "../../../agent/core/store/data/types.ts";
 import { quoteName } from "../../../agent/core/store/sql/sql-tokens.ts";
 import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../../agent/core/store/store.ts";
@@ -39,26 +41,43 @@ export function statement(sql: string, parameters: SqlStatement["parameters"] = 
   return { sql, parameters };
 }
 
-/** The entry at `index`, with an SQL command. */
-export function entry(...command: Parameters<typeof sqlCommand>): StoreEntry {
-  return commandEntry(command[0], sqlCommand(...command));
+/** The entry at `index`, with one SQL write. */
+export function entry(index: number, ...write: Parameters<typeof sqlWrite>): StoreEntry {
+  return commandEntry(index, batchOf(index, [sqlWrite(...write)]));
 }
 
-/** The time and seed follow from `index`, as if one leader had proposed all commands. */
-export function sqlCommand(
-  index: number,
+export function sqlWrite(
   statements: readonly (string | SqlStatement)[],
   transaction = false,
   session: SessionGuard | null = null,
-): SqlCommand {
+): SqlWrite {
   return {
     kind: "sql",
-    timeMs: timeOf(index),
     session,
-    seed: Uint8Array.from({ length: 16 }, (_, at) => (index * 31 + at * 7) & 0xff),
     transaction,
     statements: statements.map((each) => (typeof each === "string" ? statement(each) : each)),
   };
+}
+
+/** The time and seed follow from `index`, as if one leader had proposed all batches. */
+export function batchOf<Each extends Write>(
+  index: number,
+  writes: readonly Each[],
+  timeMs = timeOf(index),
+): BatchCommand<Each> {
+  const seed = Buffer.from(Array.from({ length: 16 }, (_, at) => (index * 31 + at * 7) & 0xff));
+  return { kind: "batch", timeMs, seed, session: null, of: writes[0]?.kind ?? "sql", writes };
+}
+
+/** Applies entries like `Store.apply`, but lists the results of a batch's writes in place of the batch's result. */
+export async function applyAll(
+  store: Store,
+  entries: readonly StoreEntry[],
+): Promise<readonly CommandResult[]> {
+  const results = await store.apply(entries);
+  return results.map((result) =>
+    result.flatMap((each) => (each.kind === "batch" ? each.results.flat() : each)),
+  );
 }
 
 export function sessionEntry(index: number): StoreEntry {
@@ -93,7 +112,7 @@ export function logOf(...commands: readonly (string | readonly string[])[]): Sto
 }
 
 type DryRunSettings = DryRunLimit & Pick<DryRunOptions, "timeoutMs" | "blockedMs">;
-type DryRunOverrides = DryRunSettings & Pick<SqlCommand, "transaction" | "timeMs">;
+type DryRunOverrides = DryRunSettings & Pick<SqlWrite, "transaction"> & Pick<BatchCommand, "timeMs">;
 const DEFAULT_LIMIT = { bytesMax: WRITTEN_BYTES_MAX, mayGrow: true, memoryBytesMax: QUERY_MEMORY_MAX };
 
 /** A store on real files, that can be closed and opened again. */
@@ -143,7 +162,7 @@ export class StoreNode {
 
   /** Applies one command as the next entry. */
   async execute(statements: readonly (string | SqlStatement)[], transaction = false): Promise<CommandResult> {
-    const [result = []] = await this.store.apply([
+    const [result = []] = await applyAll(this.store, [
       entry(this.store.applied.index + 1, statements, transaction),
     ]);
     return result;
@@ -151,7 +170,7 @@ export class StoreNode {
 
   /** Applies the entry that `create` returns for the next index. */
   async applyNext(create: (index: number) => StoreEntry): Promise<CommandResult> {
-    const [result = []] = await this.store.apply([create(this.store.applied.index + 1)]);
+    const [result = []] = await applyAll(this.store, [create(this.store.applied.index + 1)]);
     return result;
   }
 
@@ -161,13 +180,13 @@ export class StoreNode {
     options: Partial<DryRunOverrides> = {},
   ): Promise<void> {
     const { transaction = false, timeMs = 0, ...limits } = options;
-    const { error } = await this.dryRunBatch([{ ...sqlCommand(0, statements, transaction), timeMs }], limits);
+    const { error } = await this.dryRunBatch(batchOf(0, [sqlWrite(statements, transaction)], timeMs), limits);
     if (error !== null) throw error;
   }
 
-  dryRunBatch(commands: readonly SqlCommand[], options: Partial<DryRunSettings> = {}): Promise<DryRunResult> {
+  dryRunBatch(batch: BatchCommand<SqlWrite>, options: Partial<DryRunSettings> = {}): Promise<DryRunResult> {
     const { timeoutMs = DEADLINE_MS, blockedMs = () => 0, ...limit } = options;
-    return this.store.dryRun(commands, { timeoutMs, blockedMs, limit: { ...DEFAULT_LIMIT, ...limit } });
+    return this.store.dryRun(batch, { timeoutMs, blockedMs, limit: { ...DEFAULT_LIMIT, ...limit } });
   }
 
   /** Commits what is applied, without a checkpoint. A dry run that changes the schema has that effect. */

@@ -3,7 +3,7 @@ import { ALL_KEYS } from "../../../agent/core/store/data/kv.ts";
 import { MESSAGE_BODY } from "../../../agent/core/store/data/stream.ts";
 import type { StoreEntry, StreamRequest } from "../../../agent/core/store/data/types.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
-import { commandEntry, StoreNode, timeOf } from "./store-node.ts";
+import { batchOf, commandEntry, StoreNode } from "./store-node.ts";
 
 export interface Message {
   readonly id: number;
@@ -13,7 +13,7 @@ export interface Message {
 }
 
 export function streamEntry(request: StreamRequest): (index: number) => StoreEntry {
-  return (index) => commandEntry(index, { kind: "stream", timeMs: timeOf(index), session: null, request });
+  return (index) => commandEntry(index, batchOf(index, [{ kind: "stream", request }]));
 }
 
 /** Creates a store that has run `schema`, and captures `tables`. */

@@ -6,11 +6,10 @@ import {
   type NewMessage,
   type StreamLimits,
   type StreamStep,
-  stepResultOf,
 } from "../../../agent/core/store/data/stream.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
-import { commandEntry, type StoreNode, timeOf } from "./store-node.ts";
+import { batchOf, commandEntry, type StoreNode, timeOf } from "./store-node.ts";
 import { capturing, messagesOf, streamEntry } from "./stream-node.ts";
 
 const WEEK_MS = 7 * 24 * 3_600_000;
@@ -18,16 +17,16 @@ const READ = { timeoutMs: DEADLINE_MS };
 
 /** Applies the steps `laterMs` after the usual time, and returns their outcomes, each with the limit that it has reached. */
 async function step(node: StoreNode, laterMs: number, ...steps: readonly StreamStep[]): Promise<string> {
-  const request = { kind: "steps", steps } as const;
-  const [result] = await node.applyNext((index) =>
-    commandEntry(index, { kind: "stream", timeMs: timeOf(index) + laterMs, session: null, request }),
+  const writes = steps.map((step) => ({ kind: "stream", request: { kind: "step", step } }) as const);
+  const results = await node.applyNext((index) =>
+    commandEntry(index, batchOf(index, writes, timeOf(index) + laterMs)),
   );
-  if (result?.kind !== "rows") return JSON.stringify(result);
-  return result.values
-    .map(stepResultOf)
-    .map(({ outcome, exceeded }) =>
-      exceeded ? `${outcome} ${exceeded.isShare ? "own" : "all"} ${exceeded.quota}` : outcome,
-    )
+  return results
+    .map((result) => {
+      if (result.kind !== "step") return JSON.stringify(result);
+      const { outcome, exceeded } = result;
+      return exceeded ? `${outcome} ${exceeded.isShare ? "own" : "all"} ${exceeded.quota}` : outcome;
+    })
     .join();
 }
 
@@ -125,7 +124,7 @@ t.test("a week offline stays within the limit", async (t) => {
   }
   t.ok(Math.max(...sizes) <= limitBytes && Number(sizes.at(-1)) > 0.9 * limitBytes, `${sizes.at(-1)} bytes`);
   await configure(node, { limitBytes: limitBytes / 4 });
-  for (let nth = 0; nth < 3; nth++) await step(node, WEEK_MS);
+  for (let nth = 0; nth < 3; nth++) await step(node, WEEK_MS, { kind: "sweep", brokers: [], revoked: [] });
   t.ok(node.store.stream.bytes <= limitBytes / 4, "a lower limit is reached within a few commands");
 });
 

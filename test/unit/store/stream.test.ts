@@ -4,7 +4,7 @@ import { t } from "tap";
 import { STREAM_AGE_MS, STREAM_LIMITS } from "../../../agent/core/store/data/limits.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { load } from "./load-database.ts";
-import { commandEntry, StoreNode, sqlCommand, timeOf } from "./store-node.ts";
+import { batchOf, commandEntry, StoreNode, sqlWrite, timeOf } from "./store-node.ts";
 import { capturing, messagesOf, scan, streamEntry } from "./stream-node.ts";
 
 const SALE = "CREATE TABLE Sale (id INTEGER PRIMARY KEY, what)";
@@ -342,7 +342,7 @@ t.test("the stream is trimmed by size and by age", async (t) => {
 
   const { stream } = node.store;
   const writeAfter = (ms: number) =>
-    node.applyNext((index) => commandEntry(index, { ...sqlCommand(index, []), timeMs: timeOf(index) + ms }));
+    node.applyNext((index) => commandEntry(index, batchOf(index, [sqlWrite([])], timeOf(index) + ms)));
   await writeAfter(STREAM_AGE_MS - 60_000);
   await node.reopen();
   t.strictSame(node.store.stream, stream, "nothing goes within the hour");

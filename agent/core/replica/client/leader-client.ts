@@ -13,7 +13,14 @@ import { APPLIED, type Applied } from "../member/proposals.ts";
 import type { Proposer } from "../member/proposer.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
-import { isBarrier, PROPOSE_REQUEST, type Proposal } from "../proposal.ts";
+import {
+  type BatchedWrite,
+  isBarrier,
+  isBatched,
+  PROPOSE_REQUEST,
+  type Proposal,
+  type Submission,
+} from "../proposal.ts";
 import { openSession } from "../services/services.ts";
 import {
   afterLostResponse,
@@ -28,6 +35,7 @@ import {
   withAttemptWarning,
   writeTimeout,
 } from "../sql-errors.ts";
+import { WriteBatcher } from "./write-batcher.ts";
 
 /**
  * The bus method that asks the leader of a given term to replicate a command. A request may arrive late or more than once (see
@@ -45,11 +53,17 @@ const RETRY_MS = 25;
  */
 const SILENCE_MS_MIN = 1_000;
 
-/** How many writes without a client session may wait on this node, for an election or for the leader. The leader has a separate limit. */
+/** How many commands may wait on this node, for an election or for the leader. The leader has a separate limit. */
 const WAITING_MAX = 4096;
 
-/** How many sessions this node may use at once, with one write each. They count towards the cluster-wide `SESSIONS_MAX`. */
-const OWN_SESSIONS_MAX = 64;
+/**
+ * How many batches of each kind may be in flight. More than one is in flight only while a batch is slow. Devices can keep the stream busy,
+ * so it gets one, and a sale never waits for more than one batch of messages from each box.
+ */
+const BATCHES_MAX = { sql: 8, kv: 8, stream: 1 };
+
+/** How many sessions this node may use at once, with one command each. They count towards the cluster-wide `SESSIONS_MAX`. */
+const OWN_SESSIONS_MAX = 24;
 
 /**
  * How long a former leader may be silent about a request before the request goes to the new leader. After a leadership transfer, the former
@@ -66,25 +80,21 @@ interface Forward {
   timer: Timer | null;
 }
 
-/** Describes how a request is retried when its response is lost and its outcome is unknown. */
-type Repetition =
-  /** A read, which is always safe to retry. */
-  | "harmless"
-  /** A write in a client's session. It applies at most once, but the client may have sent it before, so it may already be applied. */
-  | "guarded"
-  /** A write in one of this node's sessions. It applies at most once, and no earlier call can have applied it. */
-  | "own";
-
 type Timeouts = Pick<RequestOptions, "timeoutMs" | "silenceMs">;
 
+/** See `LeaderClient.propose`. */
+type Extend = () => Deadline;
+
 interface LeaderRequest<T> {
-  readonly repetition: Repetition;
+  /** A write must have a session, so that it applies at most once if it is resent. A read is always safe to resend. */
+  readonly isWrite: boolean;
   /** Runs the request locally. Null on a node that never leads. */
-  readonly local: (() => Promise<T>) | null;
+  readonly local: ((deadline: Deadline) => Promise<T>) | null;
   /** Sends the request to a remote leader. See `SILENCE_MS_MIN` for the timeouts. */
   readonly remote: (leader: Leader, timeouts: Timeouts) => Promise<T>;
   /** Throws if the response says that the cluster no longer has the write's session or result. An earlier attempt may have been applied. */
   readonly check?: (response: T) => void;
+  readonly extend?: Extend | undefined;
 }
 
 /** This node's view of the current leader and term. On a member, `Leadership` implements it. */
@@ -116,36 +126,56 @@ export class LeaderClient {
   /** This node's idle sessions, each with its last sequence number. The last one used is reused first, so that surplus ones expire. */
   #freeSessions: SessionGuard[] = [];
   readonly #waiting = new Budget({ requestsMax: WAITING_MAX, bytesMax: 0 });
+  readonly #batchers: Readonly<Record<BatchedWrite["kind"], WriteBatcher>>;
 
   constructor(options: LeaderClientOptions) {
     this.#options = options;
     options.scope.defer(options.leaders.onChange((leader) => this.#abandonForwards(nodeIdOf(leader))));
+    const [propose, notStarted] = [this.propose.bind(this), this.#notStarted.bind(this)];
+    const batcher = (of: BatchedWrite["kind"]): WriteBatcher =>
+      new WriteBatcher({ ...options, of, inFlightMax: BATCHES_MAX[of], propose, notStarted });
+    this.#batchers = { sql: batcher("sql"), kv: batcher("kv"), stream: batcher("stream") };
   }
 
-  /** Replicates a command and applies it at most once. Rejects like `SqlService.execute`. */
-  async propose(proposal: Proposal, deadline: Deadline): Promise<Applied> {
-    if (!("session" in proposal) || isBarrier(proposal)) return this.#propose(proposal, deadline, "harmless");
-    if (proposal.session !== null) return this.#propose(proposal, deadline, "guarded");
+  /** See `Datastore.write`. */
+  async write(proposal: Proposal, deadline: Deadline): Promise<CommandResult> {
+    try {
+      const result = isBatched(proposal)
+        ? await this.#batchers[proposal.kind].write(proposal, deadline)
+        : (await this.propose(proposal, deadline)).result;
+      throwIfRefused(result);
+      return result;
+    } catch (error) {
+      throw "session" in proposal && proposal.session !== null ? withAttemptWarning(error) : error;
+    }
+  }
+
+  /**
+   * Replicates a command and applies it at most once. Rejects like `SqlService.execute`. Before it gives up on a command whose outcome is
+   * unknown, it calls `extend`, at most once. If that returns a later deadline, it keeps trying to learn the outcome until then.
+   */
+  async propose(proposal: Submission, deadline: Deadline, extend?: Extend): Promise<Applied> {
+    if (!("session" in proposal) || isBarrier(proposal)) return this.#propose(proposal, deadline, false);
+    if (proposal.session !== null) return this.#propose(proposal, deadline, true, extend);
     // Wait for the election first. If this node wins, the write needs no session, which saves the log entry that would open one.
     if (this.#options.leaders.current === null) await this.#waiting.run(() => this.#waitElection(deadline));
-    const done = await this.#proposeLocally(proposal, deadline);
+    const done = await this.#proposeLocally(proposal, deadline, extend);
     if (done !== null) return done;
-    return this.#waiting.run(() => this.#proposeInOwnSession(proposal, deadline));
+    return this.#waiting.run(() =>
+      this.#withPermit(deadline, () => this.#proposeInOwnSession(proposal, deadline, extend)),
+    );
   }
 
-  async write(proposal: Proposal, deadline: Deadline): Promise<CommandResult> {
-    const { result } = await this.propose(proposal, deadline);
-    throwIfRefused(result);
-    return result;
-  }
-
-  /** Sends a request to the leader, and retries it safely until the deadline. An error's code says whether the outcome is unknown. */
-  async call<T>(deadline: Deadline, request: LeaderRequest<T>): Promise<T> {
-    const { repetition, local, remote, check } = request;
+  /**
+   * Sends a request to the leader, and retries it safely until the deadline. An error's code says whether the outcome is unknown.
+   * `wasSent` is true if an earlier call has sent this write and got no response.
+   */
+  async call<T>(deadline: Deadline, request: LeaderRequest<T>, wasSent = false): Promise<T> {
+    const { isWrite, local, remote, check, extend } = request;
     const { leaders } = this.#options;
-    const onTimeout = repetition === "harmless" ? readTimeout : writeTimeout;
+    const onTimeout = isWrite ? writeTimeout : readTimeout;
     /** True once a response was lost. The write may have been applied, so no later error, not even a session error, proves otherwise. */
-    let isInDoubt = false;
+    let isInDoubt = wasSent;
     let refused: Leader | null = null;
     let silenceMs = SILENCE_MS_MIN;
     try {
@@ -155,13 +185,13 @@ export class LeaderClient {
         const timeoutMs = deadline.remainingMs;
         try {
           const attempt =
-            leaders.isLeader && local !== null ? local() : remote(leader, { timeoutMs, silenceMs });
+            leaders.isLeader && local !== null ? local(deadline) : remote(leader, { timeoutMs, silenceMs });
           const response = await deadline.race(attempt, onTimeout);
           check?.(response);
           return response;
         } catch (error) {
           const isLost = isResponseLost(error);
-          if (isLost && repetition !== "harmless") isInDoubt = true;
+          if (isWrite && (isLost || isTrivetError(error, "timeout"))) isInDoubt = true;
           // Double the timeout only after a lost response. Rejections must not double it, because there can be a hundred in a row.
           if (isLost) silenceMs *= 2;
           if (isLost && deadline.hasPassed) throw onTimeout();
@@ -172,18 +202,19 @@ export class LeaderClient {
         }
       }
     } catch (error) {
-      if (!isInDoubt || !isTrivetError(error)) {
-        throw repetition === "guarded" ? withAttemptWarning(toSqlError(error)) : toSqlError(error);
-      }
+      if (!isInDoubt || !isTrivetError(error)) throw toSqlError(error);
+      const later = extend?.() ?? deadline;
+      if (later.atMs > deadline.atMs) return this.call(later, { ...request, extend: undefined }, true);
       throw deadline.hasPassed ? onTimeout() : afterLostResponse(error);
     }
   }
 
-  #propose(proposal: Proposal, deadline: Deadline, repetition: Repetition): Promise<Applied> {
+  #propose(proposal: Submission, deadline: Deadline, isWrite: boolean, extend?: Extend): Promise<Applied> {
     const { proposer } = this.#options;
     return this.call(deadline, {
-      repetition,
-      local: proposer && (() => proposer.propose(proposal, deadline)),
+      isWrite,
+      extend,
+      local: proposer && ((current) => proposer.propose(proposal, current)),
       remote: async (leader, timeouts) => {
         const body = PROPOSE_REQUEST.encode({ term: leader.term, proposal });
         return APPLIED.decode(await this.request(leader, PROPOSE, body, timeouts));
@@ -196,61 +227,70 @@ export class LeaderClient {
    * Proposes a write on this node. Returns null, with nothing applied, if the node is not the leader or loses leadership first. The write
    * needs no session, because a leader learns the outcome of its own proposals. If its process exits first, the caller is gone too.
    */
-  async #proposeLocally(proposal: Proposal, deadline: Deadline): Promise<Applied | null> {
+  async #proposeLocally(proposal: Submission, deadline: Deadline, extend?: Extend): Promise<Applied | null> {
     const { leaders, proposer } = this.#options;
     if (!leaders.isLeader || proposer === null) return null;
+    const applied = proposer.propose(proposal, deadline);
     try {
-      return await deadline.race(proposer.propose(proposal, deadline), writeTimeout);
+      return await deadline.race(applied, writeTimeout).catch((error: unknown) => {
+        if (extend === undefined || !isTrivetError(error, "timeout")) throw error;
+        return extend().race(applied, writeTimeout);
+      });
     } catch (error) {
       if (isMisdirected(error) && !deadline.hasPassed) return null;
       throw toSqlError(error);
     }
   }
 
-  /**
-   * Proposes a write that has no client session, using one of this node's own sessions. If the leader's response is lost, the write can be
-   * resent and still applies once (Ongaro's dissertation, 6.3). Sessions are opened on demand and never closed, because idle ones expire.
-   * At the deadline, rejects with `timeout` if the write has started, and otherwise with `overloaded`, `store-busy` or `no-leader`.
-   */
-  #proposeInOwnSession(
-    proposal: Extract<Proposal, { session: unknown }>,
-    deadline: Deadline,
-  ): Promise<Applied> {
-    const notStarted = (): TrivetError =>
-      this.#options.leaders.current === null ? noLeader() : timedOut(null);
-    const open = (): Promise<number> =>
-      openSession(this, deadline).catch((error: unknown) => {
-        throw isTrivetError(error, "timeout") ? notStarted() : error;
-      });
-    let onTimeout: () => TrivetError = overloaded;
-    const applied = this.#sessionPermits.run(async () => {
-      if (deadline.hasPassed) throw overloaded();
-      for (;;) {
-        onTimeout = notStarted;
-        const free = this.#freeSessions.pop() ?? { id: await open(), sequence: 0 };
-        if (deadline.hasPassed) {
-          // The caller already got an error saying that the write never started.
-          this.#freeSessions.push(free);
-          throw notStarted();
-        }
-        onTimeout = writeTimeout;
-        const session = { id: free.id, sequence: free.sequence + 1 };
-        try {
-          const response = await this.#propose({ ...proposal, session }, deadline, "own");
-          this.#freeSessions.push(session);
-          return response;
-        } catch (error) {
-          if (!isTrivetError(error, "session-expired")) {
-            this.#freeSessions.push(session);
-            throw error;
-          }
-          // mark: own-sessions: a session of this node had expired
-          // The session had expired, so the write was not applied. Drop the free sessions too, because they have been idle even longer.
-          this.#freeSessions = [];
-        }
-      }
+  /** Runs `propose` once fewer than `OWN_SESSIONS_MAX` sessions are in use. Rejects with `overloaded` if the deadline comes first. */
+  #withPermit(deadline: Deadline, propose: () => Promise<Applied>): Promise<Applied> {
+    return new Promise((resolve, reject) => {
+      const timer = this.#options.clock.setTimer(deadline.remainingMs, () => reject(overloaded()));
+      const start = (): Promise<Applied> => {
+        timer.cancel();
+        return deadline.hasPassed ? Promise.reject(overloaded()) : propose();
+      };
+      this.#sessionPermits.run(start).then(resolve, reject);
     });
-    return deadline.race(applied, () => onTimeout());
+  }
+
+  /**
+   * Proposes a command in one of this node's own sessions. If the leader's response is lost, the command can be resent and still applies
+   * once (Ongaro's dissertation, 6.3). Sessions are opened on demand and never closed, because idle ones expire. At the deadline, rejects
+   * with `timeout` if the command was sent, and otherwise with `store-busy` or `no-leader`.
+   */
+  async #proposeInOwnSession(
+    proposal: Extract<Submission, { session: unknown }>,
+    deadline: Deadline,
+    extend?: Extend,
+  ): Promise<Applied> {
+    for (;;) {
+      const free = this.#freeSessions.pop() ?? { id: await this.#openSession(deadline), sequence: 0 };
+      const session = { id: free.id, sequence: free.sequence + 1 };
+      let isExpired = false;
+      try {
+        if (deadline.hasPassed) throw this.#notStarted();
+        return await this.#propose({ ...proposal, session }, deadline, true, extend);
+      } catch (error) {
+        isExpired = isTrivetError(error, "session-expired");
+        if (!isExpired) throw error;
+        // mark: own-sessions: a session of this node had expired
+        // The session had expired, so the command was not applied. Drop the free sessions too, because they have been idle even longer.
+        this.#freeSessions = [];
+      } finally {
+        if (!isExpired) this.#freeSessions.push(session);
+      }
+    }
+  }
+
+  #openSession(deadline: Deadline): Promise<number> {
+    return openSession(this, deadline).catch((error: unknown) => {
+      throw isTrivetError(error, "timeout") ? this.#notStarted() : error;
+    });
+  }
+
+  #notStarted(): TrivetError {
+    return this.#options.leaders.current === null ? noLeader() : timedOut(null);
   }
 
   async #waitElection(deadline: Deadline): Promise<void> {

@@ -17,7 +17,7 @@ import { APPLIED } from "../member/proposals.ts";
 import type { Replica } from "../member/replica.ts";
 import { ParseQueue } from "../parse-queue.ts";
 import type { Transport } from "../ports.ts";
-import { BARRIER, checkProposal, PROPOSE_REQUEST, type Proposal } from "../proposal.ts";
+import { BARRIER, checkSubmission, PROPOSE_REQUEST, type Proposal } from "../proposal.ts";
 import { notLeader, outcomeUnknown } from "../sql-errors.ts";
 import type { ReadLevel } from "../sql-service.ts";
 import { ChangeFeed, type FeedLimits } from "./change-feed.ts";
@@ -120,11 +120,14 @@ export class LocalDatastore implements Datastore {
   async #onPropose(body: Uint8Array, deadlineMs: number): Promise<Uint8Array> {
     const { replica, clock } = this.#options;
     const { proposal, term } = PROPOSE_REQUEST.decode(body);
-    if (proposal.kind === "sql") await this.#parseQueue.wait(proposal.statements);
+    if (proposal.kind === "batch")
+      await this.#parseQueue.wait(
+        proposal.writes.flatMap((write) => (write.kind === "sql" ? write.statements : [])),
+      );
     // Reject a late duplicate that was sent for an earlier term. Its sender may already have reported the write as not applied.
     if (!replica.leadership.leadsIn(term)) throw notLeader();
     const deadline = Deadline.at(clock, deadlineMs);
-    const applied = replica.proposer.propose(checkProposal(proposal), deadline);
+    const applied = replica.proposer.propose(checkSubmission(proposal), deadline);
     // Give up at the deadline, when the sender stops listening. Waiting longer would only hold one of the sender's request slots.
     return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
   }
@@ -150,7 +153,7 @@ export class LocalDatastore implements Datastore {
     const { reads } = this.#options.replica;
     const method = level === "weak" ? COMMIT_INDEX : READ_INDEX;
     return await this.#leader.call(deadline, {
-      repetition: "harmless",
+      isWrite: false,
       local: async () => (level === "weak" ? reads.committed : await reads.readIndex()),
       remote: async (leader, timeouts) =>
         POSITION.decode(await this.#leader.request(leader, method, new Uint8Array(0), timeouts)),

@@ -1,9 +1,9 @@
 import { ownBytes } from "../../../platform/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Entry, HardState, MemberId } from "../../raft/types.ts";
-import { COMMAND } from "../../store/command.ts";
+import { COMMAND, SEED_BYTES } from "../../store/command.ts";
 import type { SnapshotStore } from "../../store/data/snapshot.ts";
-import type { Command, LogPosition } from "../../store/data/types.ts";
+import { type Command, isBatchOf, type LogPosition, type Write } from "../../store/data/types.ts";
 import type { Store } from "../../store/store.ts";
 import type { ReplicaLog } from "../ports.ts";
 
@@ -70,11 +70,21 @@ function commandsAfterRecovery(
 ): readonly Command[] {
   // Check the log as well as the store, because the store may not have applied the whole log.
   const logged = entries.flatMap((entry) => (entry.kind === "command" ? COMMAND.decode(entry.command) : []));
-  const stamp = { timeMs: logged.at(-1)?.timeMs ?? store.lastTimeMs, session: null };
-  const fork: Command = { kind: "stream", ...stamp, request: { kind: "fork", member } };
-  if (store.kv.bytes === 0 && !logged.some((command) => command.kind === "kv" || "keysChunk" in command))
-    return [fork];
-  return [{ kind: "kv", ...stamp, method: "raise-revision", request: new Uint8Array(0) }, fork];
+  const timeMs = logged.at(-1)?.timeMs ?? store.lastTimeMs;
+  // These writes draw no random numbers, so any seed will do.
+  const alone = (write: Write): Command => ({
+    kind: "batch",
+    timeMs,
+    seed: new Uint8Array(SEED_BYTES),
+    session: null,
+    of: write.kind,
+    writes: [write],
+  });
+  const fork = alone({ kind: "stream", request: { kind: "fork", member } });
+  const usesKeys = (command: Command): boolean =>
+    isBatchOf("kv", command) ? command.writes.length > 0 : "keysChunk" in command;
+  if (store.kv.bytes === 0 && !logged.some(usesKeys)) return [fork];
+  return [alone({ kind: "kv", method: "raise-revision", request: new Uint8Array(0) }), fork];
 }
 
 /** True if the log has never been part of a cluster, or has lost all its contents. */

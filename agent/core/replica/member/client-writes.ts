@@ -6,7 +6,7 @@ import { TXN_REQUEST, type TxnRequest } from "../../store/data/kv-messages.ts";
 import type { ObjectWrite } from "../../store/data/objects.ts";
 import { AUDIT_TOPIC } from "../../store/data/stream.ts";
 import { publishes } from "../../store/data/stream-request.ts";
-import type { KvCommand } from "../../store/data/types.ts";
+import type { KvWrite, Write } from "../../store/data/types.ts";
 import { readSqlShape } from "../../store/sql/sql-shape.ts";
 
 const BYTES_MAX = 256 * 1024;
@@ -61,14 +61,17 @@ export class ClientWrites {
   #isClientWrite(entry: Entry): boolean {
     if (entry.kind !== "command") return false;
     const command = COMMAND.decode(entry.command);
-    // A barrier, which a read may append, is an SQL command with no statements. It therefore does not count as a client write.
-    if (command.kind === "sql") return command.statements.some(({ sql }) => !needsTable(sql));
-    if (command.kind === "kv") return !this.#hasKubernetes || addsToDefaults(command);
-    // A new box audits the documents that it applies. That must not keep it from joining the other boxes.
-    if (command.kind === "stream") return publishes(command.request, AUDIT_TOPIC);
+    if (command.kind === "batch") return command.writes.some((write) => this.#isFromClient(write));
     if (command.kind !== "objects") return command.kind === "load";
     this.#hasKubernetes ||= command.writes.some((write) => "key" in write && write.key.kind === "kubernetes");
     return !command.writes.every(this.#isOwn);
+  }
+
+  #isFromClient(write: Write): boolean {
+    if (write.kind === "sql") return write.statements.some(({ sql }) => !needsTable(sql));
+    if (write.kind === "kv") return !this.#hasKubernetes || addsToDefaults(write);
+    // A new box audits the documents that it applies. That must not keep it from joining the other boxes.
+    return publishes(write.request, AUDIT_TOPIC);
   }
 }
 
@@ -98,8 +101,8 @@ const DEFAULTS = [
 ];
 const DEFAULT_KEY = new RegExp(`^(?:compact_rev_key|/registry/(?:${DEFAULTS.join("|")}))$`);
 
-/** True if a command may write a key outside `DEFAULT_KEY`. A plain `put` always counts, because an API server only uses transactions. */
-export function addsToDefaults({ method, request }: KvCommand): boolean {
+/** True if a request may write a key outside `DEFAULT_KEY`. A plain `put` always counts, because an API server only uses transactions. */
+export function addsToDefaults({ method, request }: KvWrite): boolean {
   return method === "put" || (method === "txn" && putsOtherKey(TXN_REQUEST.decode(request)));
 }
 

@@ -3,10 +3,10 @@ import type { Timeout } from "../../../platform/async/scope.ts";
 import type { Clock } from "../../../platform/clock.ts";
 import type { KvLease } from "../../store/data/kv.ts";
 import { LEASE_REQUEST } from "../../store/data/kv-messages.ts";
+import type { KvWrite } from "../../store/data/types.ts";
 import type { Spaces } from "../../store/store.ts";
 import { SLOWED_MS_MAX } from "../consensus/log-time.ts";
 import { Deadline } from "../deadline.ts";
-import { BARRIER, type Proposal } from "../proposal.ts";
 import { writeTimeout } from "../sql-errors.ts";
 import type { Leadership } from "./leadership.ts";
 import type { Proposer } from "./proposer.ts";
@@ -24,7 +24,7 @@ const STEP_MS_MIN = 1_000;
 const RENEWALS_AT_ONCE = 64;
 const TIMEOUT_MS = 5_000;
 
-const EXPIRE: Proposal = { kind: "kv", session: null, method: "lease-expire", request: new Uint8Array(0) };
+const EXPIRE: KvWrite = { kind: "kv", method: "lease-expire", request: new Uint8Array(0) };
 
 interface LeaseExpiryOptions extends Omit<Context, "random"> {
   readonly store: Spaces;
@@ -110,7 +110,7 @@ export class LeaseExpiry {
       if (Math.abs(clock.wallMs() - clock.nowMs() - this.#period.offsetMs) >= STEP_MS_MIN)
         this.#period = beginPeriod(clock);
       if (!this.#isRenewed) await this.#renew();
-      else if (this.#leftMs <= 0) await this.#propose(EXPIRE);
+      else if (this.#leftMs <= 0) await this.#propose([EXPIRE]);
     } catch (reason) {
       pauseMs = RETRY_MS;
       logger.log("debug", "Failed to renew or expire leases. Will retry.", { reason });
@@ -124,18 +124,18 @@ export class LeaseExpiry {
     const period = this.#period;
     period.toRenew ??= new Set(await this.#findRenewable());
     const { toRenew } = period;
-    const renew = async (id: KvLease["id"]): Promise<void> => {
-      const request = LEASE_REQUEST.encode({ id });
-      await this.#propose({ kind: "kv", session: null, method: "lease-keep-alive", request });
-      toRenew.delete(id);
-    };
-    const ids = [...toRenew];
-    while (ids.length > 0) await Promise.all(ids.splice(-RENEWALS_AT_ONCE).map(renew));
+    for (const all = [...toRenew]; all.length > 0; ) {
+      const ids = all.splice(-RENEWALS_AT_ONCE);
+      await this.#propose(
+        ids.map((id) => ({ kind: "kv", method: "lease-keep-alive", request: LEASE_REQUEST.encode({ id }) })),
+      );
+      for (const id of ids) toRenew.delete(id);
+    }
   }
 
   async #findRenewable(): Promise<readonly KvLease["id"][]> {
     // After the barrier, the store has every keep-alive that an earlier leader acknowledged.
-    await this.#propose(BARRIER);
+    await this.#propose([]);
     const { leases } = await this.#options.store.readState(
       { kind: "kv-leases", id: 0 },
       { timeoutMs: TIMEOUT_MS },
@@ -147,10 +147,14 @@ export class LeaseExpiry {
       .map(({ id }) => id);
   }
 
-  async #propose(proposal: Proposal): Promise<void> {
+  /** The leader never refuses just some of these writes, because none of them adds data. A batch without writes is a barrier. */
+  async #propose(writes: readonly KvWrite[]): Promise<void> {
     const { proposer, clock } = this.#options;
     const deadline = new Deadline(clock, TIMEOUT_MS);
-    await deadline.race(proposer.propose(proposal, deadline), writeTimeout);
+    await deadline.race(
+      proposer.propose({ kind: "batch", session: null, of: "kv", writes }, deadline),
+      writeTimeout,
+    );
   }
 }
 

@@ -44,13 +44,17 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
     return this.#waiting.size;
   }
 
+  has(request: Request): boolean {
+    return this.#waiting.has(request);
+  }
+
   /** Iterates over the waiting requests, oldest first. The iterator also yields requests that are added during the iteration. */
   requests(): IterableIterator<Request> {
     return this.#waiting.keys();
   }
 
   /** How long the oldest request other than `except` has waited, in milliseconds. 0 if there is none. */
-  waitedMs(except: Request): number {
+  waitedMs(except: Request | null): number {
     for (const [request, { sinceMs }] of this.#waiting)
       if (request !== except) return this.#options.clock.nowMs() - sinceMs;
     return 0;
@@ -67,15 +71,13 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
     });
   }
 
-  /** Dequeues the request and settles it with the outcome of `enter`. Returns false if `enter` throws or the request was not queued. */
-  settle(request: Request, enter: () => Result): boolean {
+  /** Dequeues the request and settles it with the outcome of `enter`. Does nothing if the request is not queued. */
+  settle(request: Request, enter: () => Result): void {
     const waiting = this.#take(request);
     try {
       waiting?.resolve(enter());
-      return waiting !== undefined;
     } catch (error) {
       waiting?.reject(error);
-      return false;
     }
   }
 

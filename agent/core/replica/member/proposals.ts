@@ -1,4 +1,5 @@
-import { struct } from "../../../platform/codec.ts";
+import { convert, list, nullable, optional, struct, text } from "../../../platform/codec.ts";
+import { parseErrorCode } from "../../../platform/errors.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { POSITION, RESULTS } from "../../store/data/codecs.ts";
 import type { CommandResult, LogPosition } from "../../store/data/types.ts";
@@ -8,6 +9,8 @@ import { outcomeUnknown } from "../sql-errors.ts";
 export interface Applied {
   readonly position: LogPosition;
   readonly result: CommandResult;
+  /** Set if the leader has refused some writes of a batch. It has an element for each write: the reason, or null. */
+  readonly refusals?: readonly (TrivetError | null)[] | undefined;
 }
 
 interface Pending {
@@ -86,5 +89,15 @@ function keyOf(index: number, term: number): string {
   return `${index} ${term}`;
 }
 
+const ERROR = convert<TrivetError, { readonly code: string; readonly message: string }>(
+  struct({ code: text, message: text }),
+  (error) => error,
+  ({ code, message }) => new TrivetError(parseErrorCode(code), message),
+);
+
 /** The leader's response to a proposal. */
-export const APPLIED = struct<Applied>({ position: POSITION, result: RESULTS });
+export const APPLIED = struct<Applied>({
+  position: POSITION,
+  result: RESULTS,
+  refusals: optional(list(nullable(ERROR))),
+});

@@ -4,14 +4,22 @@ import { ownBytes } from "../../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { COMMAND, SEED_BYTES } from "../../store/command.ts";
 import { WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
-import { requestBytes } from "../../store/data/result-budget.ts";
-import { changesTriggers } from "../../store/data/stream-request.ts";
 import type { CommandResult, LogPosition, SessionGuard } from "../../store/data/types.ts";
-import { type DryRunResult, isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
+import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import type { LogTime } from "../consensus/log-time.ts";
 import type { Deadline } from "../deadline.ts";
-import { BARRIER, isBarrier, type Proposal, type SqlProposal } from "../proposal.ts";
+import {
+  type Batch,
+  isBarrier,
+  isEmpty,
+  isSqlBatch,
+  mayChangeSchema,
+  type Proposal,
+  proposalsOf,
+  type SqlProposal,
+  type Submission,
+} from "../proposal.ts";
 import type { ReplicaState } from "../snapshot/replica-state.ts";
 import { notLeader, outcomeUnknown, overloaded, stopping } from "../sql-errors.ts";
 import {
@@ -27,9 +35,6 @@ import { type Applied, Proposals } from "./proposals.ts";
 
 /** The limit on commands that wait to enter the log or to be applied. */
 const WAITING_MAX = 4096;
-/** Limits on the number and total size of the writes in one dry run. The first write is included even if it exceeds the size limit. */
-const BATCH_WRITES_MAX = 256;
-const BATCH_BYTES_MAX = 1024 * 1024;
 
 /** When the scope closes, queued commands reject with `stopping`. Commands that are already in the log reject with `outcome-unknown`. */
 interface ProposerOptions extends Context {
@@ -50,19 +55,23 @@ interface Stamp {
 }
 
 /** A command that is waiting to enter the log. */
-interface Request<Kind = Proposal> {
+interface Request<Kind = Submission> {
   readonly proposal: Kind;
   /** The command may enter the log only before `deadline`, and only during `term`. */
   readonly deadline: Deadline;
   readonly term: number;
 }
 
-type SqlRequest = Request<SqlProposal>;
+type SqlRequest = Request<Batch<SqlProposal>>;
 
-interface Stamped {
-  readonly request: SqlRequest;
-  readonly stamp: Stamp;
+/** How many writes of a batch may enter the log, and the error of the next write, if it has one. */
+interface Verdict {
+  readonly passed: number;
+  readonly error: TrivetError | null;
 }
+
+const UNTESTED: Verdict = { passed: Number.POSITIVE_INFINITY, error: null };
+const NO_SQL: SqlProposal = { kind: "sql", session: null, transaction: false, statements: [], traits: [] };
 
 /** A command that is in the log. */
 interface Proposed {
@@ -78,11 +87,14 @@ interface Entering {
  * Handles commands on the leader, from the request to the applied result.
  *
  * An entry that never finishes would block every node permanently. So SQL first gets a dry run, with exactly the data, time and seed that
- * it will be applied with. Nothing enters the log during a dry run, and writes that arrive meanwhile share the next dry run:
+ * it will be applied with. Nothing enters the log during a dry run:
  *
- * wait until the log is applied -> dry run of the queued writes -> append those that passed -> ...
+ * wait until the log is applied -> dry run of the oldest batch -> append its writes that passed -> ...
  *
  * Other commands and plain inserts (see `insertedBytesMax`) are appended immediately, unless other writes are waiting.
+ *
+ * Only the front of a batch enters the log, up to the first write that is refused. The sender learns this from the result, and sends the
+ * rest again (see `WriteBatcher`).
  *
  * Writes also wait while the log is full, so the log exceeds its size limit by at most one batch. Barriers are delayed only by dry runs.
  */
@@ -98,7 +110,7 @@ export class Proposer {
   #refusalOfAll: () => TrivetError | null = () => null;
   #isDraining = false;
   /** Non-null while a batch is waiting for its dry run or running it. Aborting the controller cancels the dry run. */
-  #batch: AbortController | null = null;
+  #dryRunning: AbortController | null = null;
   /** The index of the last entry that this member proposed and that may change the schema. */
   #schemaIndex = 0;
 
@@ -139,10 +151,11 @@ export class Proposer {
   /**
    * Replicates and applies a command, if this member is the leader in `term`. After `outcome-unknown`, the command may have been applied.
    * Any other error means that the command will never be applied: `not-leader`, `overloaded`, `store-busy`, `stopping`, a refusal, or an
-   * error from `Store.dryRun`. The deadline covers only the time until the command is in the log.
+   * error from `Store.dryRun`. A batch rejects only with an error that applies to all its writes. The deadline covers only the time until
+   * the command is in the log.
    */
   async propose(
-    proposal: Proposal,
+    proposal: Submission,
     deadline: Deadline,
     term = this.#options.consensus.raft.term,
   ): Promise<Applied> {
@@ -173,7 +186,7 @@ export class Proposer {
 
   async #enterOnce(request: Request, { id, sequence }: SessionGuard): Promise<Proposed> {
     const { proposal, deadline } = request;
-    const key = `${proposal.kind} ${id} ${sequence}`;
+    const key = `${proposal.kind === "batch" ? proposal.of : proposal.kind} ${id} ${sequence}`;
     for (let earlier = this.#entering.get(key); earlier !== undefined; earlier = this.#entering.get(key)) {
       try {
         return await earlier.proposed;
@@ -187,37 +200,64 @@ export class Proposer {
     return proposed;
   }
 
-  async #enter(request: Request): Promise<Proposed> {
-    const { proposal } = request;
-    const refusal = isBarrier(proposal) ? null : this.#refusal(proposal);
-    if (refusal !== null) return this.#enterRetry(request, refusal);
+  async #enter(given: Request): Promise<Proposed> {
+    const isRefused = proposalsOf(given.proposal).some((proposal) => this.#refusal(proposal) !== null);
+    const request = isRefused && isSqlWrite(given) ? await this.#withoutRetries(given) : given;
+    // Fail now if the whole command is refused, instead of after a wait in the queue.
+    if (isRefused) this.#admit(request.proposal, UNTESTED);
     if (!this.#mustQueue(request)) return this.#appendNow(request);
     const proposed = this.#queue.add(request);
     if (!this.#isDraining) void this.#drain();
     return proposed;
   }
 
-  /** Throws `refusal`, unless the write is a retry of an applied one. A retry is appended without statements, to get the stored result. */
-  async #enterRetry(request: Request, refusal: TrivetError): Promise<Proposed> {
-    const { proposal, deadline, term } = request;
-    if (proposal.kind !== "sql" || proposal.session === null) throw refusal;
+  /** Removes the statements of each write that is a retry of an applied one. It then cannot be refused, and gets its stored result. */
+  async #withoutRetries(request: SqlRequest): Promise<SqlRequest> {
+    const { proposal: batch, deadline, term } = request;
+    if (batch.session === null && batch.writes.every(({ session }) => session === null)) return request;
     await this.#settled(term);
-    const timeoutMs = Math.min(DRY_RUN_MS, deadline.remainingMs);
     const { store } = this.#options;
     // Pass the store's time, not the wall clock's. After a clock jump, a live session would look expired, which makes `hasResponse` true.
-    // The empty command below would then be executed in place of the write.
-    const hasResponse = await store
-      .hasResponse(proposal.session, store.lastTimeMs, { timeoutMs })
-      .catch((error: unknown) => {
-        throw isStoreEnded(error) ? stopping(error) : refusal;
-      });
-    if (!hasResponse) throw refusal;
-    // mark: replica: a retry is answered while writes are refused
-    return this.#enter({ ...request, proposal: { ...proposal, statements: [], traits: [] } });
+    // The empty write would then be executed in place of the real one.
+    const isRetry = async (session: SessionGuard | null): Promise<boolean> =>
+      session !== null &&
+      store
+        .hasResponse(session, store.lastTimeMs, { timeoutMs: Math.min(DRY_RUN_MS, deadline.remainingMs) })
+        .catch((error: unknown) => (isStoreEnded(error) ? Promise.reject(stopping(error)) : false));
+    if (await isRetry(batch.session)) return { ...request, proposal: { ...batch, writes: [] } };
+    const emptyIfRetry = async (write: SqlProposal): Promise<SqlProposal> => {
+      if (!(await isRetry(write.session))) return write;
+      // mark: replica: a retry is answered while writes are refused
+      return { ...NO_SQL, session: write.session };
+    };
+    return { ...request, proposal: { ...batch, writes: await Promise.all(batch.writes.map(emptyIfRetry)) } };
+  }
+
+  /**
+   * Returns the part of a command that may enter the log now. Throws if the whole command is refused. A write that may change the schema
+   * gets an entry of its own, because the store must commit before the next write.
+   */
+  #admit<Kind extends Submission>(
+    command: Kind,
+    { passed, error }: Verdict,
+  ): Pick<Applied, "refusals"> & { readonly admitted: Kind } {
+    const proposals = proposalsOf(command);
+    const refusals = proposals.map((proposal, nth) => (nth === passed && error) || this.#refusal(proposal));
+    const [first = null] = refusals;
+    if (first !== null && refusals.every((refusal) => refusal?.code === first.code)) throw first;
+    const end = proposals.findIndex(
+      (proposal, nth) =>
+        nth === passed ||
+        refusals[nth] !== null ||
+        (nth > 0 && [proposal, ...proposals.slice(0, 1)].some(mayChangeSchema)),
+    );
+    if (end < 0) return { admitted: command };
+    // mark: replica: only the front of a batch enters the log
+    return { admitted: { ...command, writes: proposals.slice(0, end) }, refusals };
   }
 
   #mustQueue(request: Request): boolean {
-    if (isBarrier(request.proposal)) return this.#batch !== null;
+    if (isBarrier(request.proposal)) return this.#dryRunning !== null;
     return this.#isDraining || this.#isBraked(request) || this.#needsDryRun(request);
   }
 
@@ -230,7 +270,7 @@ export class Proposer {
         const isReleased = (): boolean => !this.#isBraked(request);
         while (!isReleased())
           await waiters.until(isReleased, msToEnter(request.deadline), () => timedOut(brake()));
-        if (this.#needsDryRun(request)) await this.#runBatch(request);
+        if (this.#needsDryRun(request)) await this.#testAndAppend(request);
         else this.#queue.settle(request, () => this.#appendNow(request));
       } catch (error) {
         this.#queue.reject(request, error);
@@ -239,100 +279,81 @@ export class Proposer {
     this.#isDraining = false;
   }
 
-  /** Appends a batch, and then the barriers that arrived meanwhile. */
-  async #runBatch(first: SqlRequest): Promise<void> {
-    this.#batch = new AbortController();
+  /** Appends a batch after its dry run, and then the barriers that arrived meanwhile. */
+  async #testAndAppend(request: SqlRequest): Promise<void> {
+    this.#dryRunning = new AbortController();
     try {
-      await this.#appendBatch(first, this.#batch.signal);
+      await this.#settled(request.term);
+      if (this.#followClock()) await this.#settled(request.term);
+      if (!this.#queue.has(request)) return;
+      const stamp = this.#stamp();
+      const verdict = await this.#dryRun(request, stamp, this.#dryRunning.signal);
+      this.#queue.settle(request, () => this.#append(request, stamp, verdict));
     } finally {
-      this.#batch = null;
-      for (const request of this.#queue.requests())
-        if (isBarrier(request.proposal)) this.#queue.settle(request, () => this.#appendNow(request));
+      this.#dryRunning = null;
+      for (const waiting of this.#queue.requests())
+        if (isBarrier(waiting.proposal)) this.#queue.settle(waiting, () => this.#appendNow(waiting));
     }
   }
 
-  async #appendBatch(first: SqlRequest, signal: AbortSignal): Promise<void> {
-    await this.#settled(first.term);
-    if (this.#followClock()) await this.#settled(first.term);
-    const timeMs = this.#timeMs();
-    const batch = this.#collectBatch(first).map((request) => ({ request, stamp: this.#stamp(timeMs) }));
-    if (batch.length === 0) return;
-    const { passed, error } = await this.#dryRun(first, batch, signal);
-    const failed = batch[passed]?.request;
-    if (error !== null && failed !== undefined) this.#queue.reject(failed, this.#explain(error, failed));
-    // If one write cannot be appended, the later writes would see different data than in their dry run, so they stay in the queue.
-    batch
-      .slice(0, passed)
-      .every(({ request, stamp }) => this.#queue.settle(request, () => this.#append(request, stamp)));
-  }
-
-  /** Returns the queued SQL writes for one dry run, starting with `first`. Empty if `first` has left the queue. */
-  #collectBatch(first: SqlRequest): readonly SqlRequest[] {
-    const [oldest, ...others] = this.#queue.requests();
-    if (oldest !== first) return [];
-    const batch = [first];
-    if (isIndivisible(first.proposal)) return batch;
-    let bytes = requestBytes(first.proposal.statements);
-    for (const request of others.filter(isSqlWrite)) {
-      bytes += requestBytes(request.proposal.statements);
-      if (batch.length === BATCH_WRITES_MAX || bytes > BATCH_BYTES_MAX || isIndivisible(request.proposal))
-        break;
-      batch.push(request);
-    }
-    return batch;
-  }
-
-  #dryRun(first: SqlRequest, batch: readonly Stamped[], signal: AbortSignal): Promise<DryRunResult> {
+  async #dryRun(request: SqlRequest, stamp: Stamp, signal: AbortSignal): Promise<Verdict> {
     const { store } = this.#options;
-    const commands = batch.map(({ request, stamp }) => {
-      const { kind, session, transaction, statements } = request.proposal;
-      return { kind, session, transaction, statements, ...stamp };
-    });
+    const { proposal, deadline, term } = request;
+    const { admitted } = this.#admit(proposal, UNTESTED);
+    const [first] = admitted.writes;
+    if (first === undefined) return { passed: 0, error: null };
+    const writes = admitted.writes.map(({ kind, session, transaction, statements }) => ({
+      kind,
+      session,
+      transaction,
+      statements,
+    }));
     const disk = this.#diskLimit();
-    const bytesMax = Math.min(disk.bytesMax, writtenBytesMax(first.proposal, store));
-    const remainingMs = Math.max(...batch.map(({ request }) => request.deadline.remainingMs));
-    const mayBlock = isIndivisible(first.proposal);
-    return store.dryRun(commands, {
-      limit: { bytesMax, mayGrow: disk.mayGrow, memoryBytesMax: this.#memoryBytesMax() },
-      timeoutMs: Math.min(mayBlock ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, remainingMs),
-      blockedMs: () => (mayBlock ? 0 : this.#queue.waitedMs(first)),
-      signal,
-    });
-  }
-
-  /** Converts the `error` of a failed dry run into the error to send to the client. */
-  #explain(error: unknown, { proposal, term }: SqlRequest): unknown {
-    if (!this.#leads(term)) return notLeader();
+    const bytesMax = Math.min(disk.bytesMax, writtenBytesMax(first, store));
+    const mayBlock = isIndivisible(first);
+    const { passed, error } = await store.dryRun(
+      { ...stamp, ...admitted, writes },
+      {
+        limit: { bytesMax, mayGrow: disk.mayGrow, memoryBytesMax: this.#memoryBytesMax() },
+        timeoutMs: Math.min(mayBlock ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, deadline.remainingMs),
+        // An expensive write also blocks the other writes of its own batch.
+        blockedMs: () => (mayBlock ? 0 : this.#queue.waitedMs(proposal.writes.length > 1 ? null : request)),
+        signal,
+      },
+    );
+    if (error === null) return { passed, error };
+    if (!this.#leads(term)) throw notLeader();
     // The store has stopped, so this node is about to stop. The client can retry with the next leader.
-    if (isStoreEnded(error)) return stopping(error);
+    if (isStoreEnded(error)) throw stopping(error);
+    if (!isTrivetError(error)) throw error;
     // The store may be busy only because the disk is full. If writes are being refused, report that more specific error.
-    return isTrivetError(error, "store-busy") ? (this.#refusal(proposal) ?? error) : error;
+    const refusal = error.code === "store-busy" ? this.#refusal(admitted.writes[passed] ?? first) : null;
+    return { passed, error: refusal ?? error };
   }
 
   #rejectQueued(error: TrivetError): void {
     for (const request of this.#queue.requests()) this.#queue.reject(request, error);
-    this.#batch?.abort();
+    this.#dryRunning?.abort();
   }
 
   #appendNow(request: Request): Proposed {
     this.#followClock();
-    return this.#append(request, this.#stamp(this.#timeMs()));
+    return this.#append(request, this.#stamp(), UNTESTED);
   }
 
-  #append(request: Request, { timeMs, seed }: Stamp): Proposed {
-    const { proposal } = request;
+  #append(request: Request, { timeMs, seed }: Stamp, verdict: Verdict): Proposed {
     this.#assertMayEnter(request);
-    const refusal = isBarrier(proposal) ? null : this.#refusal(proposal);
-    if (refusal !== null) throw refusal;
+    const { admitted, refusals } = this.#admit(request.proposal, verdict);
     // Do not begin the literal with a spread: V8 would give each result a hidden class of its own, which slows all code that reads it.
-    const stamped = { timeMs, seed, ...proposal };
+    const stamped = { timeMs, seed, ...admitted };
     const command = ownBytes(COMMAND.encode(stamped));
     const { consensus, logTime } = this.#options;
     const proposed = consensus.propose(command);
     if (proposed.kind === "refused") throw proposed.reason === "overloaded" ? overloaded() : notLeader();
     logTime.entered();
-    if (mayChangeSchema(proposal)) this.#schemaIndex = proposed.index;
-    return { applied: this.#proposals.wait(proposed.index, proposed.term) };
+    if (proposalsOf(admitted).some(mayChangeSchema)) this.#schemaIndex = proposed.index;
+    const applied = this.#proposals.wait(proposed.index, proposed.term);
+    return { applied: refusals === undefined ? applied : applied.then((each) => ({ refusals, ...each })) };
   }
 
   /**
@@ -350,6 +371,11 @@ export class Proposer {
   }
 
   #refusal(proposal: Proposal): TrivetError | null {
+    if ("invalid" in proposal) return proposal.invalid;
+    return isEmpty(proposal) ? null : this.#checkRefusals(proposal);
+  }
+
+  #checkRefusals(proposal: Proposal): TrivetError | null {
     return this.#refusals.reduce<TrivetError | null>((found, refusal) => found ?? refusal(proposal), null);
   }
 
@@ -358,8 +384,8 @@ export class Proposer {
     return logTime.next(consensus.raft, store.lastTimeMs);
   }
 
-  #stamp(timeMs: number): Stamp {
-    return { timeMs, seed: this.#options.random.bytes(SEED_BYTES) };
+  #stamp(): Stamp {
+    return { timeMs: this.#timeMs(), seed: this.#options.random.bytes(SEED_BYTES) };
   }
 
   #isBraked({ term }: Request): boolean {
@@ -372,7 +398,10 @@ export class Proposer {
     const { bytesMax, mayGrow } = this.#diskLimit();
     const hasSpace = mayGrow && bytesMax >= WRITTEN_BYTES_MAX;
     if (!hasSpace || !isSchemaFinal(consensus.raft, appliedIndex(), this.#schemaIndex)) return true;
-    return insertedBytesMax(request.proposal, store) > WRITTEN_BYTES_MAX;
+    return (
+      request.proposal.writes.reduce((sum, write) => sum + insertedBytesMax(write, store), 0) >
+      WRITTEN_BYTES_MAX
+    );
   }
 
   /** Waits until the whole log is applied. Rejects with `not-leader` if leadership is lost, or with `store-busy` after `DRY_RUN_MS`. */
@@ -380,8 +409,8 @@ export class Proposer {
     const { consensus, waiters, appliedIndex } = this.#options;
     const { lastIndex } = consensus.raft;
     const isOver = (): boolean => appliedIndex() >= lastIndex || !this.#leads(term);
-    // On a timeout, prefer the error that a write would get now, since a full disk may be the cause. `BARRIER` stands in for any write.
-    await waiters.until(isOver, DRY_RUN_MS, () => this.#refusal(BARRIER) ?? notSettled());
+    // On a timeout, prefer the error that a write would get now, since a full disk may be the cause. `NO_SQL` stands in for any write.
+    await waiters.until(isOver, DRY_RUN_MS, () => this.#checkRefusals(NO_SQL) ?? notSettled());
     this.#assertLeads(term);
   }
 
@@ -402,13 +431,7 @@ export class Proposer {
 }
 
 function isSqlWrite(request: Request): request is SqlRequest {
-  return request.proposal.kind === "sql" && !isBarrier(request.proposal);
-}
-
-function mayChangeSchema(proposal: Proposal): boolean {
-  if (proposal.kind === "load") return proposal.chunk === null;
-  if (proposal.kind === "stream") return changesTriggers(proposal.request);
-  return proposal.kind === "sql" && proposal.traits.some((traits) => traits.mayChangeSchema);
+  return isSqlBatch(request.proposal) && !isBarrier(request.proposal);
 }
 
 function notSettled(): TrivetError {

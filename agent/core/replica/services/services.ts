@@ -4,7 +4,7 @@ import { invariant } from "../../../platform/invariant.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { ALL_KEYS, isWithin, type KvChange } from "../../store/data/kv.ts";
 import { decodeObjectEvent, type ObjectEvent, objectKeyRange } from "../../store/data/objects.ts";
-import { MESSAGE_BODY, stepResultOf } from "../../store/data/stream.ts";
+import { MESSAGE_BODY } from "../../store/data/stream.ts";
 import { checkRequest, collectTraits } from "../../store/sql/request-check.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
@@ -168,7 +168,7 @@ export function clusterKv(datastore: Datastore, clock: Clock): KvService {
   const within = (ms: number): Deadline => new Deadline(clock, ms);
   return {
     async write(method, request, { timeoutMs }) {
-      const proposal = checkProposal({ kind: "kv", session: null, method, request });
+      const proposal = checkProposal({ kind: "kv", method, request });
       const [written] = await datastore.write(proposal, within(timeoutMs));
       if (written?.kind === "error") throw new TrivetError(parseErrorCode(written.code), written.message);
       invariant(written?.kind === "kv", "a key-space write has a result of another kind");
@@ -188,7 +188,7 @@ function clusterStream(datastore: Datastore, clock: Clock): StreamService {
   const within = (ms: number): Deadline => new Deadline(clock, ms);
   const at = ({ level, timeoutMs }: ObjectReadOptions) => ({ level, deadline: within(timeoutMs) });
   const write: StreamService["write"] = async (request, { timeoutMs }) => {
-    const [result] = await datastore.write({ kind: "stream", session: null, request }, within(timeoutMs));
+    const [result] = await datastore.write({ kind: "stream", request }, within(timeoutMs));
     invariant(result !== undefined, "a stream command has no result");
     if (result.kind === "error") throw new TrivetError(parseErrorCode(result.code), result.message);
     return result;
@@ -199,10 +199,10 @@ function clusterStream(datastore: Datastore, clock: Clock): StreamService {
     reader: async (name, options) => (await datastore.read({ kind: "reader", name }, at(options))).reader,
     progress: (options) => datastore.read({ kind: "progress" }, at(options)),
     agenda: (options) => datastore.read({ kind: "agenda" }, at(options)),
-    async step(steps, options) {
-      const result = await write({ kind: "steps", steps }, options);
-      invariant(result.kind === "rows", "steps have no rows");
-      return result.values.map(stepResultOf);
+    async step(step, options) {
+      const result = await write({ kind: "step", step }, options);
+      invariant(result.kind === "step", "a step has a result of another kind");
+      return result;
     },
     async retained(topics, options) {
       const { changes, isCut } = await datastore.read({ kind: "retained", ...topics }, at(options));

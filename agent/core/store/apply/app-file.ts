@@ -5,11 +5,14 @@ import { stageRestored } from "../backup/restored-file.ts";
 import type { CaptureProgress, Timeline } from "../data/stream.ts";
 import { changesTriggers } from "../data/stream-request.ts";
 import {
+  type BatchCommand,
   type EntryOutcome,
   type LoadCommand,
   NOTHING_CHANGED,
+  type SqlWrite,
   type StatementResult,
-  type StreamCommand,
+  type StreamRequest,
+  type StreamWrite,
 } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import type { SchemaTraits } from "../store.ts";
@@ -25,8 +28,9 @@ import {
   readTimelines,
   splitTimeline,
 } from "../stream/timelines.ts";
+import type { KnownResult } from "../worker-protocol.ts";
 import { CommandRunner } from "./command-runner.ts";
-import { type Executed, type Guarded, ReplicatedDatabase, SESSION_SCHEMA } from "./replicated-database.ts";
+import { ReplicatedDatabase, SESSION_SCHEMA } from "./replicated-database.ts";
 import { readSchemaTraits } from "./schema-traits.ts";
 
 export const APP_SCHEMA = [
@@ -85,18 +89,25 @@ export class AppFile extends ReplicatedDatabase {
     beginTimeline(this.file, { after: 0, ancestors: [] }, Buffer.from(configuration).toString("hex"));
   }
 
-  override execute(index: number, command: Guarded, run: () => Executed): EntryOutcome {
-    return super.execute(index, command, () => {
-      const executed = run();
-      this.stream.settle(command.timeMs, this.capture.isOn, this.readers.confirmed);
-      return executed;
+  /** `known` is as in `CommandRunner.begin`. */
+  writeSql(index: number, batch: BatchCommand<SqlWrite>, known: readonly KnownResult[]): EntryOutcome {
+    const run = this.runner.begin(batch, known);
+    return this.executeBatch(index, batch, (write, nth) => {
+      const results = run(write, nth);
+      this.stream.settle(batch.timeMs, this.capture.isOn, this.readers.confirmed);
+      return { results };
     });
   }
 
-  writeStream(index: number, command: StreamCommand): EntryOutcome {
-    const { request, timeMs } = command;
-    return super.execute(index, command, () => {
-      const result = this.#run(index, command);
+  writeStream(index: number, batch: BatchCommand<StreamWrite>): EntryOutcome {
+    const { writes, timeMs } = batch;
+    // Finding the expired readers takes a full scan, so the batch does it only once.
+    const firstOpen = writes.findIndex(
+      ({ request }) => request.kind === "step" && request.step.kind === "open",
+    );
+    return this.executeBatch(index, batch, ({ request }, nth) => {
+      if (nth === firstOpen) this.readers.removeExpired(timeMs);
+      const result = this.#run(index, request, timeMs);
       if (changesTriggers(request)) this.runner.noteSchemaChange();
       this.stream.settle(timeMs, true, this.readers.confirmed);
       return { results: [result] };
@@ -124,12 +135,13 @@ export class AppFile extends ReplicatedDatabase {
     return this.execute(index, command, () => {
       const result = this.loader.run(command, index);
       if (command.chunk === null) this.runner.noteSchemaChange();
+      this.stream.settle(command.timeMs, this.capture.isOn, this.readers.confirmed);
       return { results: [result] };
     });
   }
 
-  #run(index: number, { request, timeMs }: StreamCommand): StatementResult {
-    if (request.kind === "steps") return this.readers.run(request.steps, timeMs);
+  #run(index: number, request: StreamRequest, timeMs: number): StatementResult {
+    if (request.kind === "step") return { kind: "step", ...this.readers.run(request.step, timeMs) };
     if (request.kind === "fork") {
       const history = historyAt(readTimelines(this.file), this.stream.view.revision);
       this.#fork(history, `${index} ${request.member}`, timeMs);

@@ -4,10 +4,11 @@ import { COMMAND_RESULT_LIMITS } from "../data/limits.ts";
 import { ResultBudget } from "../data/result-budget.ts";
 import { StatementError, toErrorResult } from "../data/statement-error.ts";
 import {
+  type BatchCommand,
   type CommandResult,
   NOTHING_CHANGED,
-  type SqlCommand,
   type SqlStatement,
+  type SqlWrite,
   type StatementResult,
 } from "../data/types.ts";
 import { refuseDoubleQuotedText, requireParents } from "../engine/database-check.ts";
@@ -31,14 +32,11 @@ import { type RanStatement, runStatement } from "./run-statement.ts";
  */
 export class TransactionLostError extends Error {
   override readonly name = "TransactionLostError";
-  /** Position of the statement in its command. */
-  readonly statement: number;
-  readonly result: StatementResult;
+  readonly known: Omit<KnownResult, "index">;
 
-  constructor(statement: number, result: StatementResult) {
+  constructor(known: Omit<KnownResult, "index">) {
     super("SQLite rolled back the transaction automatically");
-    this.statement = statement;
-    this.result = result;
+    this.known = known;
   }
 }
 
@@ -52,7 +50,9 @@ function orError(result: StatementResult, act: () => void): StatementResult {
   }
 }
 
-/** Runs the statement at index `at` of a command. If `isEnd`, it is the last of its transaction, so deferred foreign keys are checked. */
+export type RunWrite = (write: SqlWrite, nth: number) => CommandResult;
+
+/** Runs the statement at index `at` of a write. If `isEnd`, it is the last of its transaction, so deferred foreign keys are checked. */
 type RunStatement = (statement: SqlStatement, at: number, isEnd: boolean) => StatementResult;
 
 /** The number of bytes that SQLite draws from its generator for one random rowid. */
@@ -61,13 +61,13 @@ const MAY_DEFINE = /create|drop|alter/i;
 const SCHEMA_VERSION = "PRAGMA schema_version";
 
 /**
- * Executes SQL commands deterministically. Each command runs with its own time and random seed and with a reset connection, so the results
- * and the data do not depend on the node's history.
+ * Executes SQL deterministically. Each write runs with its batch's time and random seed and with a reset connection, so the results and the
+ * data do not depend on the node's history.
  */
 export class CommandRunner {
   readonly #file: DatabaseFile;
   readonly #capture: Capture;
-  /** The source of randomness for SQL functions. Commands use their seed. Queries are not replicated, so they use the operating system. */
+  /** The source of randomness for SQL functions. Writes use their batch's seed. Queries are not replicated, so they use the operating system. */
   #entropy: Entropy = randomBytes;
   #hasChangedSchema = false;
   /** SQLite's schema version as of the last reload. If null, every CREATE and DROP counts as a schema change. */
@@ -81,27 +81,34 @@ export class CommandRunner {
   }
 
   /**
-   * Runs the command in the file's open transaction and returns one result per statement. A failed `transaction` is rolled back, and its
-   * results end with the error. `known` has the results of statements that threw `TransactionLostError` earlier, which are not run again.
-   * Throws `TransactionLostError`, and errors that are local to this node, such as a bad disk.
+   * Begins a batch, and returns the function that runs its `nth` write in the file's open transaction. That function returns one result
+   * per statement. A failed `transaction` is rolled back, and its results end with the error. The function throws `TransactionLostError`,
+   * and errors that are local to this node, such as a bad disk.
+   *
+   * `known` has the results of statements that threw `TransactionLostError` earlier, which are not run again.
    */
-  run(command: SqlCommand, known: readonly KnownResult[] = []): CommandResult {
-    const systemNow = Date.now;
-    Date.now = () => command.timeMs;
-    this.#entropy = createSeededEntropy(command.seed);
-    try {
-      this.#resetConnection();
-      const budget = new ResultBudget(COMMAND_RESULT_LIMITS);
-      const run: RunStatement = (statement, at, isEnd) =>
-        known.find((each) => each.statement === at)?.result ??
-        this.#tryStatement(statement, at, budget, isEnd);
-      const results = this.#runAll(command, run);
-      this.#capture.endCommand(command.timeMs);
-      return results;
-    } finally {
-      Date.now = systemNow;
-      this.#entropy = randomBytes;
-    }
+  begin({ timeMs, seed }: BatchCommand, known: readonly KnownResult[] = []): RunWrite {
+    const [systemNow, now, entropy] = [Date.now, () => timeMs, createSeededEntropy(seed)];
+    return (write, nth) => {
+      Date.now = now;
+      this.#entropy = entropy;
+      try {
+        this.#resetConnection();
+        const budget = new ResultBudget(COMMAND_RESULT_LIMITS);
+        const results = this.#runAll(write, (statement, at, isEnd) => {
+          const found = known.find((each) => each.write === nth && each.statement === at);
+          const result = found?.result ?? this.#tryStatement(statement, budget, isEnd);
+          if (this.#file.connection.inTransaction) return result;
+          invariant(result.kind === "error", "a statement has committed what is not its own");
+          throw new TransactionLostError({ write: nth, statement: at, result });
+        });
+        this.#capture.endCommand(timeMs);
+        return results;
+      } finally {
+        Date.now = systemNow;
+        this.#entropy = randomBytes;
+      }
+    };
   }
 
   /**
@@ -139,10 +146,10 @@ export class CommandRunner {
     this.#schemaVersion = this.#file.readNumber(SCHEMA_VERSION);
   }
 
-  #runAll(command: SqlCommand, run: RunStatement): CommandResult {
-    const { statements } = command;
-    if (hasScopedPragma(command)) return this.#runWithScopedPragmas(statements, run);
-    if (command.transaction) return this.#runTransaction(statements, run);
+  #runAll(write: SqlWrite, run: RunStatement): CommandResult {
+    const { statements } = write;
+    if (hasScopedPragma(write)) return this.#runWithScopedPragmas(statements, run);
+    if (write.transaction) return this.#runTransaction(statements, run);
     return statements.map((statement, at) => this.#runAlone(statement, at, run));
   }
 
@@ -190,22 +197,18 @@ export class CommandRunner {
     return results;
   }
 
-  #tryStatement(statement: SqlStatement, at: number, budget: ResultBudget, isEnd: boolean): StatementResult {
+  #tryStatement(statement: SqlStatement, budget: ResultBudget, isEnd: boolean): StatementResult {
     const drawnBefore = this.#file.internals.drawnBytes();
     const rowidBefore = this.#file.connection.lastInsertRowid;
-    let result: StatementResult;
     try {
-      const ran = this.#runCaptured(statement, budget);
-      result = ran.result;
-      this.#hasChangedSchema ||= changesSchema(ran.verb) && !this.#isSchemaUnchanged(ran.verb);
+      const { result, verb } = this.#runCaptured(statement, budget);
+      this.#hasChangedSchema ||= changesSchema(verb) && !this.#isSchemaUnchanged(verb);
       this.#requireSameRowids(drawnBefore, rowidBefore);
       if (isEnd) this.#requireForeignKeys();
+      return result;
     } catch (error) {
-      result = toErrorResult(error);
+      return toErrorResult(error);
     }
-    if (this.#file.connection.inTransaction) return result;
-    invariant(result.kind === "error", "a statement has committed what is not its own");
-    throw new TransactionLostError(at, result);
   }
 
   #runCaptured(statement: SqlStatement, budget: ResultBudget): RanStatement {
@@ -236,7 +239,7 @@ export class CommandRunner {
     );
   }
 
-  /** Checks deferred constraints for each command, because the shared SQLite transaction commits much later. */
+  /** Checks deferred constraints for each write, because the shared SQLite transaction commits much later. */
   #requireForeignKeys(): void {
     if (this.#file.internals.deferredViolations(this.#file.connection) === 0) return;
     throw new StatementError("constraint", "FOREIGN KEY constraint failed");

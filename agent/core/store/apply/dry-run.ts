@@ -1,7 +1,7 @@
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { PAGE_BYTES, SLOW_CALL_MS } from "../data/limits.ts";
 import { StatementError } from "../data/statement-error.ts";
-import type { SqlCommand } from "../data/types.ts";
+import type { SessionGuard, SqlWrite } from "../data/types.ts";
 import { refuseDoubleQuotedText } from "../engine/database-check.ts";
 import { withMemoryLimit } from "../engine/sqlite-wasm.ts";
 import { mayHoldQuotedText, readSqlShape } from "../sql/sql-shape.ts";
@@ -20,19 +20,19 @@ function writesTooMuch(bytesMax: number): string {
 }
 
 /**
- * Runs a batch of commands and rolls it back (see `Store.dryRun`). If the batch changed the schema, the caller must then call `commit`,
- * because a rollback does not reload the query planner's statistics. Throws a `StatementError` if a command must not enter the log. After
+ * Runs a batch and rolls it back (see `Store.dryRun`). If the batch changed the schema, the caller must then call `commit`,
+ * because a rollback does not reload the query planner's statistics. Throws a `StatementError` if a write must not enter the log. After
  * any other error, such as `too-expensive`, SQLite's transaction has ended and the databases must be reopened.
  */
-export function dryRun(app: AppFile, batch: DryRun): void {
+export function dryRun(app: AppFile, options: DryRun): void {
   const { file } = app;
   const { wasm, inTransaction } = file.connection;
-  const { bytesMax, memoryBytesMax } = batch.limit;
+  const { bytesMax, memoryBytesMax } = options.limit;
   file.run(inTransaction ? "SAVEPOINT dry_run" : "BEGIN IMMEDIATE");
   let refusal: StatementError | null;
   wasm.writes.limit(bytesMax);
   try {
-    refusal = withMemoryLimit(wasm, () => runBatch(app, batch), memoryBytesMax);
+    refusal = withMemoryLimit(wasm, () => runBatch(app, options), memoryBytesMax);
   } catch (error) {
     if (wasm.writes.isExceeded) throw new TrivetError("too-expensive", writesTooMuch(bytesMax));
     throw error instanceof TransactionLostError ? new TrivetError("too-expensive", LOSES_TRANSACTION) : error;
@@ -43,46 +43,49 @@ export function dryRun(app: AppFile, batch: DryRun): void {
   if (refusal !== null) throw refusal;
 }
 
-function runBatch(app: AppFile, { commands, limit, started }: DryRun): StatementError | null {
-  const { writes } = app.file.connection.wasm;
-  const [endMs, writtenBefore] = [performance.now() + SLOW_CALL_MS, writes.bytes];
-  const sessionIds = new Set<number>();
-  for (const [nth, command] of commands.entries()) {
-    const { session, timeMs } = command;
-    // End the batch at a session's second command. A dry run does not update sessions, so it cannot tell whether that command would run.
+function runBatch(app: AppFile, { batch, limit, started }: DryRun): StatementError | null {
+  const { writes: disk } = app.file.connection.wasm;
+  const [endMs, writtenBefore] = [performance.now() + SLOW_CALL_MS, disk.bytes];
+  const isSkipped = (session: SessionGuard | null): boolean =>
+    session !== null && app.hasResponse(session, batch.timeMs);
+  const [run, isRetry, sessionIds] = [app.runner.begin(batch), isSkipped(batch.session), new Set<number>()];
+  for (const [nth, write] of batch.writes.entries()) {
+    const { session } = write;
+    // End the batch at a session's second write. A dry run does not update sessions, so it cannot tell whether that write would run.
     if (session !== null && sessionIds.has(session.id)) break;
     if (session !== null) sessionIds.add(session.id);
     Atomics.store(started, 0, nth);
-    if (session !== null && app.hasResponse(session, timeMs)) continue;
-    const refusal = runCommand(app, command, limit.mayGrow);
+    if (isRetry || isSkipped(session)) continue;
+    const refusal = runWrite(app, write, () => run(write, nth), limit.mayGrow);
     if (refusal !== null) return refusal;
-    // Stop after a slow or large command. The batch shares one time limit and one disk limit, so the next command might fail unfairly.
-    if (performance.now() > endMs || writes.bytes > writtenBefore) break;
-    // After a schema change or the use of a virtual table, a real apply would commit. A dry run cannot commit, so end the batch here.
+    // Stop after a slow or large write. The batch shares one time limit and one disk limit, so the next write might fail unfairly.
+    if (performance.now() > endMs || disk.bytes > writtenBefore) break;
+    // After a schema change or the use of a virtual table, the next write needs a commit first, and so an entry of its own.
     if (app.runner.hasChangedSchema || app.hasVirtualTableOpen) break;
   }
   return null;
 }
 
-function runCommand(
+function runWrite(
   { file, runner, stream }: AppFile,
-  command: SqlCommand,
+  { statements }: SqlWrite,
+  run: () => unknown,
   mayGrow: boolean,
 ): StatementError | null {
   // A deletion is the way to free space, so it must not be rejected because of the stream messages that it appends. The pages that hold
   // those messages are at least half full, so the database may grow by about twice the size of the messages.
   const isDeletion =
-    !mayGrow && command.statements.every(({ sql }) => /^(?:DELETE|DROP)$/.test(readSqlShape(sql).verb));
+    !mayGrow && statements.every(({ sql }) => /^(?:DELETE|DROP)$/.test(readSqlShape(sql).verb));
   const [usedBefore, appendedBefore] = [
     mayGrow ? null : file.usedBytes,
     isDeletion ? stream.appended.bytes : 0,
   ];
-  runner.run(command);
+  run();
   const appended = isDeletion ? stream.appended.bytes - appendedBefore : 0;
   const allowed = appended && 2 * (appended + PAGE_BYTES);
   if (usedBefore !== null && file.usedBytes > usedBefore + allowed)
     return new StatementError("disk-full", GROWS);
-  if (!command.statements.some(({ sql }) => mayHoldQuotedText(sql))) return null;
+  if (!statements.some(({ sql }) => mayHoldQuotedText(sql))) return null;
   // `refuseDoubleQuotedText` changes the schema temporarily, so the cached statements become invalid.
   runner.noteSchemaChange();
   try {

@@ -1,9 +1,21 @@
 import type { DatabaseLoader } from "../backup/database-loader.ts";
 import { RESULTS } from "../data/codecs.ts";
-import { type Changes, changeBytes, NO_CHANGES } from "../data/kv.ts";
-import { SESSION_RESPONSE_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../data/limits.ts";
+import { type Changes, changeBytes, type KvChange, NO_CHANGES } from "../data/kv.ts";
+import {
+  BATCH_RESULT_BYTES,
+  SESSION_RESPONSE_BYTES_MAX,
+  SESSION_TTL_MS,
+  SESSIONS_MAX,
+} from "../data/limits.ts";
 import { errorResult } from "../data/statement-error.ts";
-import { type CommandResult, type EntryOutcome, NO_OUTCOME, type SessionGuard } from "../data/types.ts";
+import {
+  type BatchCommand,
+  type CommandResult,
+  type EntryOutcome,
+  NO_OUTCOME,
+  type SessionGuard,
+  type Write,
+} from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 
 /**
@@ -16,17 +28,26 @@ export const SESSION_SCHEMA = [
 
 const EXPIRED =
   "Unknown or expired session. This attempt was not applied, but an earlier one may have been. Check before you retry in a new session.";
-const NOT_KEPT =
-  "This request was already executed, but its response was too large to keep. Query the data to see the result.";
+const NOT_KEPT = [
+  errorResult(
+    "answer-too-large",
+    "This request was already executed, but its response was too large to keep. Query the data to see the result.",
+  ),
+];
 
-export interface Guarded {
+interface Guarded {
   readonly session: SessionGuard | null;
   readonly timeMs: number;
 }
 
-export interface Executed {
+interface Executed {
   readonly results: CommandResult;
   readonly changes?: Changes;
+}
+
+interface Encoded extends EntryOutcome {
+  /** The results, in the format of `RESULTS`. */
+  readonly encoded: Uint8Array;
 }
 
 /**
@@ -58,13 +79,13 @@ export abstract class ReplicatedDatabase {
     if (count >= SESSIONS_MAX) {
       // mark: store: a session was evicted for a new one
       file.run(
-        "DELETE FROM _trivet_sessions WHERE id IN (SELECT id FROM _trivet_sessions ORDER BY used_index LIMIT ?)",
+        "DELETE FROM _trivet_sessions WHERE id IN (SELECT id FROM _trivet_sessions ORDER BY used_index, id LIMIT ?)",
         [count - SESSIONS_MAX + 1],
       );
     }
     file.run("INSERT INTO _trivet_sessions VALUES (?, 0, ?, ?, NULL)", [index, index, timeMs]);
     this.loader.forgetAbandoned(timeMs);
-    return this.#addToDigest(index, [{ kind: "session", id: index }]);
+    return this.#addToDigest(index, encode({ results: [{ kind: "session", id: index }] }));
   }
 
   /** Shifts the last-use time of every session by `ms`, after the leader's clock has jumped. See `ClockLeapCommand`. */
@@ -83,34 +104,45 @@ export abstract class ReplicatedDatabase {
   execute(index: number, { session, timeMs }: Guarded, run: () => Executed): EntryOutcome {
     if (this.has(index)) return NO_OUTCOME;
     this.file.begin();
+    return this.#addToDigest(index, this.#runOnce(index, session, timeMs, run));
+  }
+
+  /** Like `execute`, but calls `run` for each write that is not itself a retry. `nth` is the write's position in the batch. */
+  executeBatch<Each extends Write>(
+    index: number,
+    batch: BatchCommand<Each>,
+    run: (write: Each, nth: number) => Executed,
+  ): EntryOutcome {
+    return this.execute(index, batch, () => {
+      const [results, kv]: [CommandResult[], KvChange[]] = [[], []];
+      let bytes = 0;
+      for (const write of batch.writes) {
+        if (bytes > BATCH_RESULT_BYTES) break;
+        const session = write.kind === "sql" ? write.session : null;
+        const outcome = this.#runOnce(index, session, batch.timeMs, () => run(write, results.length));
+        results.push(outcome.results);
+        for (const change of outcome.changes.kv) kv.push(change);
+        bytes += outcome.bytes;
+      }
+      return { results: [{ kind: "batch", results }], changes: { objects: [], kv } };
+    });
+  }
+
+  #runOnce(index: number, session: SessionGuard | null, timeMs: number, run: () => Executed): Encoded {
     const known = session && this.#findResponse(session, index, timeMs);
-    if (known !== null) return this.#addToDigest(index, known);
-    const { results, changes = NO_CHANGES } = run();
-    const encoded = RESULTS.encode(results);
+    if (known !== null) return encode({ results: known });
+    const outcome = encode(run());
     if (session !== null)
       this.file.run(
         "UPDATE _trivet_sessions SET sequence = ?, used_index = ?, used_ms = ?, response = ? WHERE id = ?",
-        [
-          session.sequence,
-          index,
-          timeMs,
-          encoded.length > SESSION_RESPONSE_BYTES_MAX ? null : encoded,
-          session.id,
-        ],
+        [session.sequence, index, timeMs, responseToKeep(outcome), session.id],
       );
-    return this.#addToDigest(index, results, changes, encoded);
+    return outcome;
   }
 
-  #addToDigest(
-    index: number,
-    results: CommandResult,
-    changes = NO_CHANGES,
-    encoded = RESULTS.encode(results),
-  ): EntryOutcome {
-    this.file.addToDigest(index, "results", encoded);
-    let bytes = encoded.byteLength;
-    for (const change of [...changes.objects, ...changes.kv]) bytes += changeBytes(change);
-    return { results, changes, bytes };
+  #addToDigest(index: number, outcome: Encoded): EntryOutcome {
+    this.file.addToDigest(index, "results", outcome.encoded);
+    return outcome;
   }
 
   /** Returns the response for a command that must not be executed, or null if the command should run. */
@@ -134,7 +166,7 @@ export abstract class ReplicatedDatabase {
     // mark: store: a command repeated in its session
     if (session.response instanceof Uint8Array) return RESULTS.decode(session.response);
     // mark: store: a command repeated whose response was too large to be kept
-    return [errorResult("answer-too-large", NOT_KEPT)];
+    return NOT_KEPT;
   }
 
   /** Returns null if the session is unknown or has expired by `timeMs`. */
@@ -145,4 +177,21 @@ export abstract class ReplicatedDatabase {
       response: row.readColumn(1),
     }));
   }
+}
+
+function encode({ results, changes = NO_CHANGES }: Executed): Encoded {
+  const encoded = RESULTS.encode(results);
+  let bytes = encoded.byteLength;
+  for (const change of changes.objects) bytes += changeBytes(change);
+  for (const change of changes.kv) bytes += changeBytes(change);
+  return { results, changes, bytes, encoded };
+}
+
+/** Returns what a session stores for a retry, or null if the response is too large. A batch loses only the results that are too large. */
+function responseToKeep({ results: [first], encoded }: Encoded): Uint8Array | null {
+  const fits = ({ length }: Uint8Array): boolean => length <= SESSION_RESPONSE_BYTES_MAX;
+  if (fits(encoded)) return encoded;
+  if (first?.kind !== "batch") return null;
+  const results = first.results.map((each) => (fits(RESULTS.encode(each)) ? each : NOT_KEPT));
+  return RESULTS.encode([{ kind: "batch", results }]);
 }

@@ -5,8 +5,9 @@ import { DatabaseLoader, LOAD_SCHEMA } from "../backup/database-loader.ts";
 import type { KvView, SpaceView } from "../data/kv.ts";
 import type { StreamReadRequest } from "../data/stream.ts";
 import {
+  type BatchCommand,
   type EntryOutcome,
-  type KvCommand,
+  type KvWrite,
   type LoadCommand,
   type LogPosition,
   NO_OUTCOME,
@@ -112,9 +113,9 @@ export class StateFile extends ReplicatedDatabase {
     });
   }
 
-  writeKv(index: number, command: KvCommand): EntryOutcome {
-    return this.execute(index, command, () => {
-      const { result, changes } = this.#kv.write(command.method, command.request, command.timeMs);
+  writeKv(index: number, batch: BatchCommand<KvWrite>): EntryOutcome {
+    return this.executeBatch(index, batch, ({ method, request }) => {
+      const { result, changes } = this.#kv.write(method, request, batch.timeMs);
       return { results: [result], changes: { objects: [], kv: changes } };
     });
   }

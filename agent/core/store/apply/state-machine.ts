@@ -12,6 +12,7 @@ import { TIME_ZONE, TIME_ZONE_KEY, UTC } from "../data/time-zone.ts";
 import {
   type Command,
   type EntryOutcome,
+  isBatchOf,
   type LogPosition,
   NO_OUTCOME,
   type ObjectsCommand,
@@ -242,11 +243,14 @@ export class StateMachine {
 
   #run(index: number, command: Command): EntryOutcome {
     this.#lastTimeMs = command.timeMs;
-    if (command.kind !== "sql") this.#stateView = null;
+    if (command.kind !== "batch" || command.of === "kv") this.#stateView = null;
     switch (command.kind) {
-      case "sql": {
+      case "batch": {
+        if (isBatchOf("kv", command)) return this.#state.writeKv(index, command);
+        if (isBatchOf("stream", command)) return this.app.writeStream(index, command);
+        invariant(isBatchOf("sql", command), "a batch is of an unknown kind");
         const known = this.#knownResults.filter((each) => each.index === index);
-        return this.app.execute(index, command, () => ({ results: this.app.runner.run(command, known) }));
+        return this.app.writeSql(index, command, known);
       }
       case "open-session": {
         const files = [this.app, this.#state].filter((file) => !file.has(index));
@@ -266,10 +270,6 @@ export class StateMachine {
       case "objects":
         if (!this.app.has(index)) this.#copyTimeZone(command);
         return this.#state.write(index, command);
-      case "kv":
-        return this.#state.writeKv(index, command);
-      case "stream":
-        return this.app.writeStream(index, command);
     }
   }
 

@@ -1,9 +1,14 @@
 import {
+  bool,
   bytes,
+  type Codec,
   checked,
   convert,
   int64,
+  lazy,
   list,
+  nullable,
+  oneOf,
   optional,
   struct,
   text,
@@ -11,7 +16,9 @@ import {
   union,
 } from "../../../platform/codec.ts";
 import type { ObjectKey } from "./objects.ts";
+import { type Exceeded, QUOTAS, STEP_OUTCOMES } from "./stream.ts";
 import type {
+  CommandResult,
   LogPosition,
   SqlParameter,
   SqlParameters,
@@ -46,7 +53,7 @@ export const ROW = checked<readonly SqlValue[]>(
 );
 
 /** The codec for a command's results. Its output goes into the digest that nodes compare, and is stored as a session's last response. */
-export const RESULTS = list(
+export const RESULTS: Codec<CommandResult> = list(
   union<StatementResult>({
     rows: { columns: list(text), types: list(text), values: list(ROW) },
     changed: { lastInsertId: int64, rowsAffected: uint },
@@ -54,6 +61,12 @@ export const RESULTS = list(
     session: { id: uint },
     objects: { revision: uint, uids: list(text) },
     kv: { revision: uint, response: bytes },
+    step: {
+      outcome: oneOf(STEP_OUTCOMES),
+      owner: uint,
+      exceeded: nullable(struct<Exceeded>({ quota: oneOf(QUOTAS), isShare: bool })),
+    },
+    batch: { results: list(lazy(() => RESULTS)) },
   }),
 );
 

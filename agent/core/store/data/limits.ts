@@ -29,7 +29,7 @@ export const OBJECT_BODY_BYTES_MAX = 1024 * 1024;
 export const SESSIONS_MAX = 4096;
 /** A session expires this long after its last use, by the entries' timestamps. A node that was offline for a day can still retry safely. */
 export const SESSION_TTL_MS = 24 * 3_600_000;
-/** A session stores each response for retries, unless the response is larger than this. */
+/** A session stores each response for retries, unless the response is larger than this. Each write of a batch has this much room. */
 export const SESSION_RESPONSE_BYTES_MAX = 4096;
 
 /** The oldest object changes are dropped when the history exceeds either limit. The limits must be the same on all nodes. */
@@ -56,6 +56,11 @@ export interface ResultLimits {
 export const QUERY_RESULT_LIMITS: ResultLimits = { rows: 100_000, bytes: 8 * 1024 * 1024 };
 /** Writes get lower limits than queries, because many of their results are in memory at once. Never change these: they affect results. */
 export const COMMAND_RESULT_LIMITS: ResultLimits = { rows: 10_000, bytes: 1024 * 1024 };
+/**
+ * A batch runs no further write once its results and changes exceed this size, because they must fit in memory and in a bus message.
+ * This limit affects results, so it must never change.
+ */
+export const BATCH_RESULT_BYTES = 1024 * 1024;
 /** The worker sends its buffered command results once they reach this size. */
 export const RESULT_MESSAGE_BYTES_MAX = 1024 * 1024;
 

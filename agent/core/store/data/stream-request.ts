@@ -43,7 +43,7 @@ export const STREAM_REQUEST = union<StreamRequest>({
   capture: { table: text, isOn: bool },
   configure: { tables: nullable(list(text)), limitBytes: uint, retainedBytesMax: uint, readersMax: uint },
   reset: { table: text },
-  steps: { steps: list(STEP) },
+  step: { step: STEP },
   check: { table: text, buckets: list(uint) },
   scan: { table: text },
   fork: { member: text },
@@ -52,10 +52,23 @@ export const STREAM_REQUEST = union<StreamRequest>({
 
 /** True if the request carries messages from a publisher. Messages on the topic `except` do not count. */
 export function publishes(request: StreamRequest, except?: string): boolean {
-  return (
-    request.kind === "steps" &&
-    request.steps.some((step) => "messages" in step && step.messages.some(({ topic }) => topic !== except))
-  );
+  return messagesOf(request).some(({ topic }) => topic !== except);
+}
+
+/** Returns the number of messages in a request, but at least 1, and the bytes of its messages and its reader's state. */
+export function requestSize(request: StreamRequest): { readonly items: number; readonly bytes: number } {
+  const messages = messagesOf(request);
+  const step = request.kind === "step" ? request.step : null;
+  let bytes = step?.kind === "commit" ? (step.reader?.state?.length ?? 0) : 0;
+  for (const { topic, payload, details } of step?.kind === "open" && step.will
+    ? [step.will.message]
+    : messages)
+    bytes += topic.length + payload.length + details.length;
+  return { items: Math.max(1, messages.length), bytes };
+}
+
+function messagesOf(request: StreamRequest): readonly NewMessage[] {
+  return request.kind === "step" && request.step.kind === "commit" ? request.step.messages : [];
 }
 
 /** True if the request may change which tables are captured. Capturing uses triggers, so this counts as a schema change. */

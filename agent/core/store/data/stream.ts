@@ -1,4 +1,4 @@
-import { bytes, object, oneOf, struct, text, uint } from "../../../platform/codec.ts";
+import { bytes, object, struct, text, uint } from "../../../platform/codec.ts";
 import type { KvChange, SpaceView } from "./kv.ts";
 
 /**
@@ -189,21 +189,6 @@ export interface StepResult {
   readonly owner: number;
   /** The limit because of which a `commit` was refused, or an `open` has evicted a reader. */
   readonly exceeded: Exceeded | null;
-}
-
-/** Converts a step's result to its row in the command's result. The row is short, because the result of `STEPS_MAX` steps must be small. */
-export function stepRowOf({ outcome, owner, exceeded }: StepResult): readonly number[] {
-  const row = [STEP_OUTCOMES.indexOf(outcome), owner];
-  return exceeded === null ? row : [...row, 2 * QUOTAS.indexOf(exceeded.quota) + Number(exceeded.isShare)];
-}
-
-export function stepResultOf([outcome, owner, limit = -1]: readonly unknown[]): StepResult {
-  const quota = QUOTAS[Number(limit) >> 1];
-  return {
-    outcome: oneOf(STEP_OUTCOMES).read(outcome),
-    owner: Number(owner),
-    exceeded: quota === undefined ? null : { quota, isShare: Number(limit) % 2 === 1 },
-  };
 }
 
 export type StreamReadRequest =

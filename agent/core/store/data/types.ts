@@ -11,6 +11,7 @@ import {
 } from "./kv.ts";
 import type { ObjectReadRequest, ObjectReadResponse, ObjectWrite } from "./objects.ts";
 import type {
+  StepResult,
   StreamLimits,
   StreamPosition,
   StreamReadRequest,
@@ -74,15 +75,53 @@ interface Timestamped {
   readonly timeMs: number;
 }
 
-/** The user's SQL, with the inputs that make it give the same result on every node. */
-export interface SqlCommand extends Timestamped {
+/** The user's SQL. */
+export interface SqlWrite {
   readonly kind: "sql";
+  /** The client's session. */
   readonly session: SessionGuard | null;
-  /** The 16-byte seed for random() and randomblob(). */
-  readonly seed: Uint8Array;
   /** If true, the statements are atomic. Otherwise each one succeeds or fails on its own. */
   readonly transaction: boolean;
   readonly statements: readonly SqlStatement[];
+}
+
+/** Applies one request to etcd's key space atomically. */
+export interface KvWrite {
+  readonly kind: "kv";
+  readonly method: KvMethod;
+  /** The client's protobuf request, validated by `checkKvRequest`. */
+  readonly request: Uint8Array;
+}
+
+/** Changes what the stream holds. */
+export interface StreamWrite {
+  readonly kind: "stream";
+  readonly request: StreamRequest;
+}
+
+export type Write = SqlWrite | KvWrite | StreamWrite;
+
+/**
+ * Writes that share one log entry, and so one time and seed. They run in order, and each succeeds or fails on its own. All are of one kind,
+ * because each database file must be able to replay an entry without the other file.
+ *
+ * The command's result is of the kind `batch`, unless `session` is expired or stale.
+ */
+export interface BatchCommand<Each extends Write = Write> extends Timestamped {
+  readonly kind: "batch";
+  /** The 16-byte seed for random() and randomblob(). */
+  readonly seed: Uint8Array;
+  /** The session of the node that has forwarded the batch. */
+  readonly session: SessionGuard | null;
+  readonly of: Each["kind"];
+  readonly writes: readonly Each[];
+}
+
+export function isBatchOf<Kind extends Write["kind"]>(
+  kind: Kind,
+  command: Command,
+): command is BatchCommand<Extract<Write, { readonly kind: Kind }>> {
+  return command.kind === "batch" && command.of === kind;
 }
 
 /** Opens a client session, whose id is the index of the entry. */
@@ -116,15 +155,6 @@ export interface LoadCommand extends Timestamped {
   readonly keysChunk?: Uint8Array | null;
 }
 
-/** Applies one request to etcd's key space atomically. */
-export interface KvCommand extends Timestamped {
-  readonly kind: "kv";
-  readonly session: SessionGuard | null;
-  readonly method: KvMethod;
-  /** The client's protobuf request, validated by `checkKvRequest`. */
-  readonly request: Uint8Array;
-}
-
 export type StreamRequest =
   /** Fails with `not-capturable` unless the table exists and has a primary key. */
   | { readonly kind: "capture"; readonly table: string; readonly isOn: boolean }
@@ -140,15 +170,8 @@ export type StreamRequest =
   | { readonly kind: "fork"; readonly member: string }
   /** Moves the messages that follow `after` to a new timeline, because head office has other messages with their ids. */
   | { readonly kind: "split"; readonly after: StreamPosition }
-  /** The result has one row for each step: see `stepRowOf`. */
-  | { readonly kind: "steps"; readonly steps: readonly StreamStep[] };
-
-/** Changes what the stream holds. */
-export interface StreamCommand extends Timestamped {
-  readonly kind: "stream";
-  readonly session: SessionGuard | null;
-  readonly request: StreamRequest;
-}
+  /** The result is of the kind `step`. */
+  | { readonly kind: "step"; readonly step: StreamStep };
 
 /** Records a jump of the leader's clock. Shifts the timestamps of all sessions and leases, so that none expires early or late. */
 export interface ClockLeapCommand extends Timestamped {
@@ -178,12 +201,10 @@ export type ResponseTo<Request extends { readonly kind: string }, Response = Sta
 >;
 
 export type Command =
-  | SqlCommand
+  | BatchCommand
   | OpenSessionCommand
   | ObjectsCommand
   | LoadCommand
-  | KvCommand
-  | StreamCommand
   | ClockLeapCommand
   | UpgradeCommand;
 
@@ -202,8 +223,14 @@ export type StatementResult =
   | { readonly kind: "objects"; readonly revision: number; readonly uids: readonly string[] }
   /** The result of `kv`: the key space's revision afterwards, and the protobuf response. */
   | { readonly kind: "kv"; readonly revision: number; readonly response: Uint8Array }
+  | ({ readonly kind: "step" } & StepResult)
   /**
-   * Some codes apply to the whole command, regardless of its number of statements:
+   * The result of `batch`: the results of its writes, in order. Writes beyond the last result have not run, and never will as part of this
+   * batch. See `BATCH_RESULT_BYTES`.
+   */
+  | { readonly kind: "batch"; readonly results: readonly CommandResult[] }
+  /**
+   * Some codes apply to the whole command or write, regardless of its number of statements:
    * - `conflict`: an object precondition failed, and nothing was written.
    * - `session-expired`: the session is unknown or has expired.
    * - `session-stale`: the session has already seen a later sequence.
@@ -223,7 +250,7 @@ export interface StoreEntry extends LogPosition {
   readonly configuration?: Uint8Array;
 }
 
-/** A command's deterministic results: one per SQL statement. A session error, or a command that is not SQL, has a single result. */
+/** The deterministic results of a command, or of a write in a batch. SQL has one per statement. Anything else has a single result. */
 export type CommandResult = readonly StatementResult[];
 
 /** The running hash of all results up to `index`. Nodes that have different hashes at the same index have diverged. */

@@ -1,4 +1,5 @@
 import type { Clock } from "../../../platform/clock.ts";
+import { InvariantError } from "../../../platform/invariant.ts";
 import { type JsonValue, mapEach, TextPieces, writeJsonInTurns } from "../../../platform/json/write-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { CommandResult, ResultFormat, SqlValue, StatementResult } from "../data/types.ts";
@@ -104,12 +105,8 @@ function encodeResult(result: StatementResult, format: ResultFormat, map: MapLis
         rows: map(result.values, (row) => byColumn(encodeRow(row))),
       };
     }
-    case "session":
-      return { session: result.id };
-    case "objects":
-      return { revision: result.revision, uids: result.uids };
-    case "kv":
-      return { revision: result.revision };
+    default:
+      throw new InvariantError(`SQL has a result of the kind ${result.kind}`);
   }
 }
 

@@ -1,4 +1,4 @@
-import { NOTHING_CHANGED, type SqlCommand, type SqlValue, type StatementResult } from "../data/types.ts";
+import { NOTHING_CHANGED, type SqlValue, type SqlWrite, type StatementResult } from "../data/types.ts";
 import { readSqlShape } from "./sql-shape.ts";
 import { quoteText, type SqlTokens } from "./sql-tokens.ts";
 
@@ -53,7 +53,7 @@ export function parseScopedPragma(sql: string): ScopedPragma | null {
 export function hasScopedPragma({
   transaction,
   statements,
-}: Pick<SqlCommand, "transaction" | "statements">): boolean {
+}: Pick<SqlWrite, "transaction" | "statements">): boolean {
   return transaction && statements.some(({ sql }) => parseScopedPragma(sql)?.isDefault === false);
 }
 

@@ -24,7 +24,7 @@ const TRIGGERS =
 const DELETE_NOTES = `DELETE FROM ${NOTES}`;
 const TABLES_MAX = 100;
 
-type CaptureRequest = Exclude<StreamRequest, { readonly kind: "steps" | "fork" | "split" }>;
+type CaptureRequest = Exclude<StreamRequest, { readonly kind: "step" | "fork" | "split" }>;
 
 /**
  * Keeps the triggers of `capture-sql.ts` consistent with the schema. This class caches nothing about the triggers between commands. They

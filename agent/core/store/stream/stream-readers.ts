@@ -8,9 +8,7 @@ import {
   type StreamReadRequest,
   type StreamReadResponse,
   type StreamStep,
-  stepRowOf,
 } from "../data/stream.ts";
-import type { StatementResult } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { DeviceMessages, RETAINED_SCHEMA } from "./device-messages.ts";
 import { readMessages, type StreamTable } from "./stream-table.ts";
@@ -54,10 +52,27 @@ export class StreamReaders {
     this.#states = new Usage(file, "states");
   }
 
-  run(steps: readonly StreamStep[], timeMs: number): StatementResult {
-    if (steps.some(({ kind }) => kind === "open")) this.#removeExpired(timeMs);
-    const values = steps.map((step) => stepRowOf(this.#take(step, timeMs)));
-    return { kind: "rows", columns: [], types: [], values };
+  /** Applies a step. Before an `open`, the caller must have called `removeExpired` for the same time. */
+  run(step: StreamStep, timeMs: number): StepResult {
+    switch (step.kind) {
+      case "open":
+        return this.#open(step, timeMs);
+      case "commit":
+        return this.#commit(step, timeMs);
+      case "release":
+        this.#wills.release(step, timeMs);
+        return DONE;
+      case "sweep":
+        this.#messages.sweep(step.revoked, timeMs);
+        // Fence the connection. It may be alive on a box that was cut off, and must then start again so that its client undoes the will.
+        for (const name of this.#wills.sweep(step, timeMs))
+          this.#file.run("UPDATE _trivet_readers SET owner = 0 WHERE name = ?", [name]);
+        return DONE;
+    }
+  }
+
+  removeExpired(timeMs: number): void {
+    this.#remove("expires <= ?", timeMs);
   }
 
   /** Returns the highest message id that all readers have confirmed, or infinity if there are no readers. */
@@ -67,7 +82,7 @@ export class StreamReaders {
     );
     const [position = 0, expiresMs = 0] = this.#lowest;
     if (expiresMs > timeMs) return position;
-    this.#removeExpired(timeMs);
+    this.removeExpired(timeMs);
     return this.confirmed(timeMs);
   };
 
@@ -104,24 +119,6 @@ export class StreamReaders {
       accounts: [...new Set([...accounts, ...this.#messages.retained.accounts])],
       dueMs: firstMs === Infinity ? null : firstMs,
     };
-  }
-
-  #take(step: StreamStep, timeMs: number): StepResult {
-    switch (step.kind) {
-      case "open":
-        return this.#open(step, timeMs);
-      case "commit":
-        return this.#commit(step, timeMs);
-      case "release":
-        this.#wills.release(step, timeMs);
-        return DONE;
-      case "sweep":
-        this.#messages.sweep(step.revoked, timeMs);
-        // Fence the connection. It may be alive on a box that was cut off, and must then start again so that its client undoes the will.
-        for (const name of this.#wills.sweep(step, timeMs))
-          this.#file.run("UPDATE _trivet_readers SET owner = 0 WHERE name = ?", [name]);
-        return DONE;
-    }
   }
 
   #open(step: Step<"open">, timeMs: number): StepResult {
@@ -198,10 +195,6 @@ export class StreamReaders {
       this.#stream.markSent(
         this.#file.readNumber("SELECT position FROM _trivet_readers WHERE name = ?", [name]),
       );
-  }
-
-  #removeExpired(timeMs: number): void {
-    this.#remove("expires <= ?", timeMs);
   }
 
   #remove(condition: string, parameter: string | number): void {

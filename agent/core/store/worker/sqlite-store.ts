@@ -10,13 +10,14 @@ import { endOfLoad } from "../command.ts";
 import { QUERIES_MAX, VACUUM_STEP_PAGES } from "../data/limits.ts";
 import type { SnapshotManifest, SnapshotReceiver, StoreSnapshot } from "../data/snapshot.ts";
 import type {
+  BatchCommand,
   CommandResult,
   LogPosition,
   Query,
   QueryResponse,
   ResponseTo,
   SessionGuard,
-  SqlCommand,
+  SqlWrite,
   StateRequest,
   StoreEntry,
 } from "../data/types.ts";
@@ -174,10 +175,10 @@ class SqliteStore extends StoreView implements Store {
     return this.#read(options, "hasResponse", session, timeMs);
   }
 
-  async dryRun(commands: readonly SqlCommand[], options: DryRunOptions): Promise<DryRunResult> {
+  async dryRun(batch: BatchCommand<SqlWrite>, options: DryRunOptions): Promise<DryRunResult> {
     const started = new Int32Array(new SharedArrayBuffer(Int32Array.BYTES_PER_ELEMENT));
     try {
-      const call = this.#call("dryRun", { commands, limit: options.limit, started });
+      const call = this.#call("dryRun", { batch, limit: options.limit, started });
       this.#timeouts.prioritize(call, options.blockedMs);
       await this.#timeouts.limit(call, options);
       return { passed: Atomics.load(started, 0) + 1, error: null };

@@ -10,7 +10,6 @@ import { runQuery } from "../apply/run-statement.ts";
 import { StateMachine } from "../apply/state-machine.ts";
 import { exportDatabase } from "../backup/export-database.ts";
 import { validateUpload } from "../backup/validate-upload.ts";
-import { NO_CHANGES } from "../data/kv.ts";
 import {
   COMMIT_BYTES,
   COMMIT_DELAY_MS,
@@ -74,7 +73,7 @@ class StoreWorker {
     query: (query) => this.#read(() => runQuery(this.#machine.app.file, query), resultBytes),
     readState: (request) => this.#read(() => this.#machine.readState(request), responseBytes),
     hasResponse: (session, timeMs) => this.#machine.app.hasResponse(session, timeMs),
-    dryRun: (batch) => dryRun(this.#machine.app, batch),
+    dryRun: (options) => dryRun(this.#machine.app, options),
     checkpoint: (vacuumPages) => {
       const position = this.#machine.checkpoint(vacuumPages);
       this.#reportCommitted();
@@ -171,8 +170,7 @@ class StoreWorker {
     } catch (error) {
       this.#hasStopped = true;
       if (error instanceof TransactionLostError) {
-        const { statement, result } = error;
-        const known = { index: this.#machine.applied.index + 1, statement, result };
+        const known = { index: this.#machine.applied.index + 1, ...error.known };
         this.#unsent.push({ kind: "transaction-lost", known }, { kind: "broken" });
       } else {
         this.#unsent.push({
@@ -213,13 +211,12 @@ class StoreWorker {
   }
 
   #reportApplied(ran: readonly EntryOutcome[]): void {
-    const changing = ran.filter(({ changes }) => changes !== NO_CHANGES);
     this.#unsent.push({
       kind: "applied",
       results: ran.map(({ results }) => results),
       changes: {
-        objects: changing.flatMap(({ changes }) => changes.objects),
-        kv: changing.flatMap(({ changes }) => changes.kv),
+        objects: ran.flatMap(({ changes }) => changes.objects),
+        kv: ran.flatMap(({ changes }) => changes.kv),
       },
       state: this.#changedState(),
     });

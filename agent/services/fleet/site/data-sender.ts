@@ -174,10 +174,7 @@ export class DataSender {
   async #forget(): Promise<number> {
     const { stream } = this.#options;
     if ((await stream.reader(HEAD_OFFICE, CURRENT)) !== null)
-      await stream.step(
-        [{ kind: "open", name: HEAD_OFFICE, isFresh: true, position: 0, lifeMs: 0 }],
-        TIMEOUT,
-      );
+      await stream.step({ kind: "open", name: HEAD_OFFICE, isFresh: true, position: 0, lifeMs: 0 }, TIMEOUT);
     return IDLE_WAIT_MS * 60;
   }
 
@@ -236,10 +233,9 @@ export class DataSender {
   async #open({ topics }: SendConfig): Promise<Place> {
     const { stream } = this.#options;
     const step = { kind: "open", name: HEAD_OFFICE, isFresh: false, position: 0, lifeMs: null } as const;
-    const [result] = await stream.step([step], TIMEOUT);
+    const result = await stream.step(step, TIMEOUT);
     const reader = await stream.reader(HEAD_OFFICE, CURRENT);
-    if (!result || !reader)
-      throw new TrivetError("conflict", "Another node has removed head office's reader.");
+    if (!reader) throw new TrivetError("conflict", "Another node has removed head office's reader.");
     const { position, state } = reader;
     const progress =
       state.length > 0
@@ -261,9 +257,9 @@ export class DataSender {
     if (isDeepStrictEqual(place, this.#place)) return;
     const { owner, position } = place;
     const reader = { name: HEAD_OFFICE, owner, position, lifeMs: null, state: PROGRESS.encode(place) };
-    const [result] = await this.#options.stream.step([{ kind: "commit", reader, messages: [] }], TIMEOUT);
+    const result = await this.#options.stream.step({ kind: "commit", reader, messages: [] }, TIMEOUT);
     // The commit fails if a delayed `open` from the uplink's previous holder has taken the reader. The next run opens it again.
-    if (result?.outcome !== "done")
+    if (result.outcome !== "done")
       throw new TrivetError("conflict", "Another node has taken head office's reader.");
     this.#place = place;
   }

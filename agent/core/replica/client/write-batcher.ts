@@ -1,0 +1,204 @@
+import type { Context } from "../../../platform/async/context.ts";
+import type { Timeout } from "../../../platform/async/scope.ts";
+import type { Timer } from "../../../platform/clock.ts";
+import { errorTraits } from "../../../platform/errors.ts";
+import { invariant } from "../../../platform/invariant.ts";
+import { isTrivetError, type TrivetError } from "../../../platform/trivet-error.ts";
+import { requestBytes } from "../../store/data/result-budget.ts";
+import { requestSize } from "../../store/data/stream-request.ts";
+import type { CommandResult, Write } from "../../store/data/types.ts";
+import type { Deadline } from "../deadline.ts";
+import { msToEnter } from "../member/proposal-queue.ts";
+import type { Applied } from "../member/proposals.ts";
+import type { Batch, BatchedWrite } from "../proposal.ts";
+import { overloaded, writeTimeout } from "../sql-errors.ts";
+
+/** The limit on a batch's `weightOf`, unless it has only one write. Batches must stay small, because other writes wait while one is applied. */
+export const BATCH_WEIGHT_MAX = 256 * 1024;
+/** Applying a statement, a request or a message costs about as much as copying this many bytes, however small it is. */
+const ITEM_WEIGHT = 1024;
+const WAITING_MAX = 4096;
+/**
+ * How long a batch waits for the previous one. The wait is limited because that batch's messages may have been lost, and because the leader
+ * cancels an expensive write only if it sees other writes waiting.
+ */
+const OVERTAKE_MS = 50;
+/** After a round with this many writers, the next batch waits up to `LINGER_MS` for as many. Busy clients write again at once. */
+const LINGER_WRITERS_MIN = 4;
+const LINGER_MS = 2;
+
+interface WriteBatcherOptions extends Pick<Context, "scope" | "clock"> {
+  readonly of: Write["kind"];
+  readonly inFlightMax: number;
+  /** See `LeaderClient.propose`. */
+  readonly propose: (batch: Batch, deadline: Deadline, extend: () => Deadline) => Promise<Applied>;
+  /** Returns the error for a write whose deadline has passed before it was sent. */
+  readonly notStarted: () => TrivetError;
+}
+
+interface Waiting {
+  readonly write: BatchedWrite;
+  readonly deadline: Deadline;
+  readonly resolve: (result: CommandResult) => void;
+  readonly reject: (error: unknown) => void;
+}
+
+/**
+ * Joins this node's writes of one kind into batches, because a Raft round has a high fixed cost. A write that finds no batch in flight is
+ * sent at once, as a batch of one. Writes that arrive meanwhile form the next batch (like Nagle's algorithm, RFC 896).
+ *
+ * No write suffers from another in its batch:
+ *
+ * - The leader may take only the first few writes. It says which of the others it refuses, and the rest are sent again.
+ * - A batch has the earliest deadline of its writes. When that passes, only the writes that are out of time fail.
+ */
+export class WriteBatcher {
+  readonly #options: WriteBatcherOptions;
+  readonly #timer: Timeout;
+  #waiting: Waiting[] = [];
+  /** The earliest deadline in `#waiting`. */
+  #expiresMs = Number.POSITIVE_INFINITY;
+  #inFlight = 0;
+  /** The newest batch, while it is in flight. */
+  #newest: { readonly sentMs: number } | null = null;
+  #linger = { writers: 0, endMs: 0 };
+  #isFlushDue = false;
+
+  constructor(options: WriteBatcherOptions) {
+    this.#options = options;
+    this.#timer = options.scope.timeout();
+    options.scope.defer(this.#flush);
+  }
+
+  /** Resolves with the write's own result. Rejects like `SqlService.execute`. */
+  write(write: BatchedWrite, deadline: Deadline): Promise<CommandResult> {
+    if (this.#waiting.length >= WAITING_MAX) return Promise.reject(overloaded());
+    return new Promise((resolve, reject) => {
+      this.#waiting.push({ write, deadline, resolve, reject });
+      this.#expiresMs = Math.min(this.#expiresMs, deadline.atMs);
+      this.#schedule();
+    });
+  }
+
+  /** The time at which the next batch may be sent. */
+  get #sendMs(): number {
+    // A closed scope has no timers, so no write may wait. `propose` knows which error they get.
+    if (this.#options.scope.isClosed) return Number.NEGATIVE_INFINITY;
+    if (this.#inFlight >= this.#options.inFlightMax) return Number.POSITIVE_INFINITY;
+    if (this.#newest !== null) return this.#newest.sentMs + OVERTAKE_MS;
+    return this.#waiting.length < this.#linger.writers ? this.#linger.endMs : Number.NEGATIVE_INFINITY;
+  }
+
+  #schedule(): void {
+    if (this.#isFlushDue || this.#waiting.length === 0) return;
+    const { clock } = this.#options;
+    const leftMs = Math.min(this.#sendMs, this.#expiresMs) - clock.nowMs();
+    if (leftMs > 0) this.#timer.setIfSooner(leftMs, this.#flush);
+    else {
+      // Wait until the end of the turn, so that requests that have arrived together share a batch.
+      this.#isFlushDue = true;
+      clock.defer(this.#flush);
+    }
+  }
+
+  readonly #flush = (): void => {
+    const nowMs = this.#options.clock.nowMs();
+    this.#isFlushDue = false;
+    this.#timer.cancel();
+    if (nowMs >= this.#expiresMs) this.#waiting = this.#withoutExpired(this.#waiting);
+    if (nowMs >= this.#sendMs && this.#waiting.length > 0) void this.#send(this.#takeBatch(), nowMs);
+    this.#expiresMs = Math.min(...this.#waiting.map(({ deadline }) => deadline.atMs));
+    this.#schedule();
+  };
+
+  #takeBatch(): readonly Waiting[] {
+    let weight = 0;
+    const end = this.#waiting.findIndex(({ write }, nth) => {
+      weight += weightOf(write);
+      return nth > 0 && weight > BATCH_WEIGHT_MAX;
+    });
+    return this.#waiting.splice(0, end < 0 ? this.#waiting.length : end);
+  }
+
+  async #send(batch: readonly Waiting[], sentMs: number): Promise<void> {
+    const sent = { sentMs };
+    this.#newest = sent;
+    this.#inFlight += 1;
+    if (batch.length > 1) {
+      // mark: write-batcher: writes share a batch
+    }
+    for (let open = batch; open.length > 0; ) open = this.#withoutExpired(await this.#attempt(open));
+    this.#inFlight -= 1;
+    if (this.#newest === sent) this.#newest = null;
+    const writers = batch.length + this.#waiting.length;
+    if (writers >= LINGER_WRITERS_MIN)
+      this.#linger = { writers, endMs: this.#options.clock.nowMs() + LINGER_MS };
+    this.#schedule();
+  }
+
+  /** Proposes the writes as one batch, and settles those that it can. Returns the others, which are certain not to have been applied. */
+  async #attempt(batch: readonly Waiting[]): Promise<readonly Waiting[]> {
+    const { of, propose, clock } = this.#options;
+    const deadlines = batch.map(({ deadline }) => deadline);
+    const earliest = deadlines.reduce((a, b) => (b.atMs < a.atMs ? b : a));
+    let timers: readonly Timer[] = [];
+    const extend = (): Deadline => {
+      timers = batch.map(({ deadline, reject }) =>
+        clock.setTimer(deadline.remainingMs, () => reject(writeTimeout())),
+      );
+      return deadlines.reduce((a, b) => (b.atMs > a.atMs ? b : a));
+    };
+    try {
+      const writes = batch.map(({ write }) => write);
+      return settle(batch, await propose({ kind: "batch", session: null, of, writes }, earliest, extend));
+    } catch (error) {
+      const mayRetry =
+        msToEnter(earliest) === 0 && isTrivetError(error) && errorTraits(error.code).outcome === "not-done";
+      return rejectUnless(
+        batch,
+        ({ deadline }) => mayRetry && msToEnter(deadline) > 0,
+        () => error,
+      );
+    } finally {
+      for (const timer of timers) timer.cancel();
+    }
+  }
+
+  #withoutExpired(writes: readonly Waiting[]): Waiting[] {
+    return rejectUnless(writes, ({ deadline }) => !deadline.hasPassed, this.#options.notStarted);
+  }
+}
+
+/** Returns a write's share of a batch: its size in bytes, or more if its statements or messages are small. */
+export function weightOf(write: Write): number {
+  if (write.kind === "kv") return Math.max(ITEM_WEIGHT, write.request.byteLength);
+  const { items, bytes } =
+    write.kind === "sql"
+      ? { items: write.statements.length, bytes: requestBytes(write.statements) }
+      : requestSize(write.request);
+  return Math.max(ITEM_WEIGHT * items, bytes);
+}
+
+/** Gives each write its result or its refusal, and returns the writes that have neither. */
+function settle(batch: readonly Waiting[], { result: [result], refusals = [] }: Applied): readonly Waiting[] {
+  invariant(result?.kind === "batch", "a batch has a result of another kind");
+  const { results } = result;
+  for (const [nth, each] of results.entries()) batch[nth]?.resolve(each);
+  return batch.slice(results.length).filter(({ reject }, nth) => {
+    const refusal = refusals[results.length + nth] ?? null;
+    if (refusal !== null) reject(refusal);
+    else {
+      // mark: write-batcher: the leader has left a write for the next batch
+    }
+    return refusal === null;
+  });
+}
+
+/** Returns the writes for which `isKept` is true, and rejects the others. */
+function rejectUnless(
+  writes: readonly Waiting[],
+  isKept: (write: Waiting) => boolean,
+  error: () => unknown,
+): Waiting[] {
+  return writes.filter((write) => isKept(write) || void write.reject(error()));
+}
