@@ -1,4 +1,4 @@
-import { CLIENTS, compare, median, print, warmUp } from "./compare.ts";
+import { CLIENTS, compareMedians, print, takeTurns, warmUp } from "./compare.ts";
 import { type LoadFigures, measureLoad } from "./load.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
@@ -11,25 +11,21 @@ const TABLES = { sale: "", receipt: ", code UNIQUE" };
 const contender = await TrivetContender.start();
 try {
   await warmUp([contender], "write", 8);
-  print("", ["captured", "plain"], "ratio");
+  print("", ["captured", "plain", "ratio"]);
   for (const [table, more] of Object.entries(TABLES)) {
     await (await contender.untilLed()).agent.execute([
       `CREATE TABLE ${table} (id INTEGER PRIMARY KEY, ${COLUMNS}${more})`,
     ]);
     console.log(more ? "INSERT into a table with a second unique index" : "INSERT");
     for (const clients of CLIENTS) {
-      const measured: LoadFigures[][] = [[], []];
-      for (let round = 0; round < ROUNDS; round++)
-        for (const [nth, own] of measured.entries()) own.push(await measure(table, nth === 0, clients));
+      const measured = await takeTurns([true, false], ROUNDS, (isCaptured) =>
+        measure(table, isCaptured, clients),
+      );
       const row = (unit: string, digits: number, figure: (figures: LoadFigures) => number): void =>
-        compare(
-          `  ${clients} at a time, ${unit}`,
-          digits,
-          measured.map((own) => median(own.map(figure))),
-        );
+        compareMedians(`  ${clients} at a time, ${unit}`, digits, measured, figure);
       if (clients === 1) row("median ms", 2, ({ p50Ms }) => p50Ms);
       else row("per second", 0, ({ perSecond }) => perSecond);
-      row("CPU us per write, all members", 0, ({ cpuUsEach: [leader, follower] }) => leader + 2 * follower);
+      row("CPU us per write, all members", 0, ({ cpuUsEach }) => cpuUsEach);
     }
   }
 } finally {

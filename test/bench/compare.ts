@@ -15,20 +15,39 @@ interface Comparison<Target> extends Load {
   readonly prepare?: (contender: Target) => Promise<unknown>;
 }
 
+/** Measures the contenders in turn, round after round, so that a busy moment harms them alike. Resolves with the rounds of each. */
+export async function takeTurns<Target, Figures>(
+  contenders: readonly Target[],
+  rounds: number,
+  measure: (contender: Target) => Promise<Figures>,
+): Promise<readonly (readonly Figures[])[]> {
+  const measured = contenders.map((): Figures[] => []);
+  for (let round = 0; round < rounds; round++)
+    for (const [nth, contender] of contenders.entries()) measured[nth]?.push(await measure(contender));
+  return measured;
+}
+
 /** Warms up Node's JIT compiler, because these programs run for years in production. */
 export async function warmUp(
   contenders: readonly LoadTarget[],
   operation: Operation,
   seconds: number,
 ): Promise<void> {
-  for (const contender of contenders) {
+  for (const clients of CLIENTS)
+    await measureRounds(contenders, { operation, clients, rounds: 1, seconds: seconds / CLIENTS.length });
+}
+
+function measureRounds<Target extends LoadTarget>(
+  contenders: readonly Target[],
+  comparison: Comparison<Target>,
+): Promise<readonly (readonly LoadFigures[])[]> {
+  const { operation, rounds, prepare, atFollower } = comparison;
+  return takeTurns(contenders, rounds, async (contender) => {
+    await prepare?.(contender);
     const leader = await contender.untilLed();
-    for (const clients of CLIENTS)
-      await measureLoad(contender, leader, leader.requestOf(operation), {
-        clients,
-        seconds: seconds / CLIENTS.length,
-      });
-  }
+    const asked = (atFollower && contender.members.find((member) => member !== leader)) || leader;
+    return measureLoad(contender, asked, asked.requestOf(operation), comparison);
+  });
 }
 
 /** Loads the leader of each contender in turn. Every figure is the median of its rounds. */
@@ -36,33 +55,20 @@ export async function compareLoad<Target extends LoadTarget>(
   contenders: readonly Target[],
   comparison: Comparison<Target>,
 ): Promise<void> {
-  const { operation, remark = "", clients, rounds, prepare, atFollower = false } = comparison;
-  const measured = contenders.map((): LoadFigures[] => []);
-  for (let round = 0; round < rounds; round++) {
-    for (const [nth, contender] of contenders.entries()) {
-      await prepare?.(contender);
-      const leader = await contender.untilLed();
-      const asked = (atFollower && contender.members.find((member) => member !== leader)) || leader;
-      measured[nth]?.push(await measureLoad(contender, asked, asked.requestOf(operation), comparison));
-    }
-  }
+  const { operation, remark = "", clients, atFollower } = comparison;
+  const measured = await measureRounds(contenders, comparison);
   const row = (unit: string, digits: number, figure: (figures: LoadFigures) => number | null): void =>
-    compare(
-      `  ${unit}`,
-      digits,
-      measured.map((own) => median(own.map(figure))),
-    );
-  console.log(
-    [operation, clients === 1 ? "1 client" : `${clients} clients`, remark].filter(Boolean).join(", "),
-  );
+    compareMedians(`  ${unit}`, digits, measured, figure);
+  const load = clients === 1 ? "1 client" : `${clients} clients`;
+  console.log([operation, load, atFollower && "at a follower", remark].filter(Boolean).join(", "));
   row("per second", 0, ({ perSecond }) => perSecond);
   row("median ms", 2, ({ p50Ms }) => p50Ms);
   row("99th percentile ms", 2, ({ p99Ms }) => p99Ms);
-  row(`CPU us per request, ${atFollower ? "that follower" : "leader"}`, 0, ({ cpuUsEach }) => cpuUsEach[0]);
+  row("CPU us per request, all members", 0, ({ cpuUsEach }) => cpuUsEach);
   row(
-    `CPU us per request, ${atFollower ? "each other member" : "follower"}`,
+    `CPU us per request, ${atFollower ? "that follower" : "leader"}`,
     0,
-    ({ cpuUsEach }) => cpuUsEach[1],
+    ({ askedCpuUsEach }) => askedCpuUsEach,
   );
   if (operation !== "read" && operation !== "range")
     row("KiB to disk per request", 2, ({ diskBytesEach }) => diskBytesEach / KIB);
@@ -75,12 +81,33 @@ export function median(figures: readonly (number | null)[]): number | null {
   return known.length < figures.length ? null : (known[Math.floor(known.length / 2)] ?? null);
 }
 
-export function compare(what: string, digits: number, figures: readonly (number | null)[]): void {
-  const [ours, theirs] = figures;
-  const cells = figures.map((figure) => figure?.toFixed(digits) ?? "-");
-  print(what, cells, ours != null && theirs ? (ours / theirs).toFixed(2) : "");
+/** Prints the median of each contender's rounds. */
+export function compareMedians<Figures>(
+  what: string,
+  digits: number,
+  measured: readonly (readonly Figures[])[],
+  figure: (figures: Figures) => number | null,
+): void {
+  compare(
+    what,
+    digits,
+    measured.map((own) => median(own.map(figure))),
+  );
 }
 
-export function print(what: string, cells: readonly string[], ratio: string): void {
-  console.log([what.padEnd(58), ...[...cells, ratio].map((cell) => cell.padStart(9))].join(" ").trimEnd());
+/** Prints a figure for each contender, and then the ratio of the first to each of the others. */
+export function compare(what: string, digits: number, figures: readonly (number | null)[]): void {
+  const [ours, ...others] = figures;
+  const ratios = others.map((theirs) => (ours != null && theirs ? (ours / theirs).toFixed(2) : ""));
+  print(what, [...figures.map((figure) => figure?.toFixed(digits) ?? "-"), ...ratios]);
+}
+
+/** Prints the head of the columns that `compare` fills. */
+export function printHead(title: string, contenders: readonly { readonly name: string }[]): void {
+  const names = contenders.map(({ name }) => name);
+  print(title, [...names, ...names.slice(1).map((name) => `/ ${name}`)]);
+}
+
+export function print(what: string, cells: readonly string[]): void {
+  console.log([what.padEnd(58), ...cells.map((cell) => cell.padStart(9))].join(" ").trimEnd());
 }

@@ -5,7 +5,7 @@ import { parseArgs } from "node:util";
 import { PUT_REQUEST } from "../../agent/core/store/data/kv-messages.ts";
 import { below, EtcdClient, repeat, untilEvents } from "../cluster/etcd/etcd-client.ts";
 import { findProgram } from "../harness/programs.ts";
-import { CLIENTS, compare, compareLoad, KIB, print, warmUp } from "./compare.ts";
+import { CLIENTS, compare, compareLoad, KIB, printHead, warmUp } from "./compare.ts";
 import { type Contender, type Member, VALUE_BYTES } from "./contender.ts";
 import { EtcdContender } from "./etcd-contender.ts";
 import { GrpcClient } from "./grpc-client.ts";
@@ -40,11 +40,7 @@ try {
   contenders.push(await TrivetContender.start());
   if (findProgram("etcd") !== null) contenders.push(await EtcdContender.start());
   else console.log("Skipping etcd, which is not installed. The Debian package is etcd-server.");
-  print(
-    "By the etcd API",
-    contenders.map(({ name }) => name),
-    contenders.length > 1 ? "ratio" : "",
-  );
+  printHead("By the etcd API", contenders);
   compare(
     `${KEYS} keys and ${WATCHES} watches: MiB RSS of the leader`,
     0,

@@ -23,8 +23,10 @@ export interface LoadFigures {
   readonly perSecond: number;
   readonly p50Ms: number;
   readonly p99Ms: number;
-  /** CPU time per request, on the member that received it and on each of the others. */
-  readonly cpuUsEach: readonly [asked: number, other: number];
+  /** CPU time per request, of all members together. */
+  readonly cpuUsEach: number;
+  /** The same, of only the member that received the requests. */
+  readonly askedCpuUsEach: number;
   /** Bytes written to disk per request, by all members together. */
   readonly diskBytesEach: number;
   /** Bytes sent between members per request, without TCP and IP headers. Null without `ss` (iproute2). */
@@ -48,10 +50,10 @@ export async function measureLoad(
   const [{ cpuMs, diskBytes }, askedMs] = [usageOf(contender, before), cpuMsOf(asked.pid) - askedBeforeMs];
   const wireAfter = await wireBytesOf(contender);
   const { count, perSecond, p50Ms, p99Ms } = JSON.parse(stdout);
-  const otherMs = (cpuMs - askedMs) / (contender.members.length - 1);
   return {
     ...{ perSecond, p50Ms, p99Ms },
-    cpuUsEach: [(1_000 * askedMs) / count, (1_000 * otherMs) / count],
+    cpuUsEach: (1_000 * cpuMs) / count,
+    askedCpuUsEach: (1_000 * askedMs) / count,
     diskBytesEach: diskBytes / count,
     wireBytesEach: wireBefore === null || wireAfter === null ? null : (wireAfter - wireBefore) / count,
   };

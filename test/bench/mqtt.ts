@@ -197,7 +197,7 @@ const ours = await measure({ members, ports: [first, second] });
 const underLarge = await measureLarge([first, second]).finally(() => cluster.end());
 const mosquitto = await Mosquitto.start({ port, users: null, more: "max_connections -1\n" });
 const theirs = await measure({ members: [mosquitto], ports: [port, port] }).finally(() => mosquitto.end());
-print("", ["Trivet", "Mosquitto"], "ratio");
+print("", ["Trivet", "Mosquitto", "ratio"]);
 for (const [what, figure] of ours)
   compare(what, what.endsWith("a second") ? 0 : 2, [figure, theirs.get(what) ?? null]);
 console.log(`\n${underLarge}`);

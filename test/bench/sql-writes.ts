@@ -1,24 +1,76 @@
+import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { BUNDLE } from "../harness/bundle.ts";
-import { CLIENTS, compare, median, print, warmUp } from "./compare.ts";
+import { CLIENTS, compare, compareMedians, median, printHead, takeTurns, warmUp } from "./compare.ts";
 import { type LoadFigures, measureLoad } from "./load.ts";
+import { memoryOf } from "./process-memory.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
 /**
- * The cost of each kind of SQL write, on three agents with a database above 64 MiB. With `--beside OTHER/trivet.mjs`, a second cluster runs
- * that build, and the two take turns. Every figure is the median of its rounds.
+ * `npm run bench -- sql`: the cost of a long query, and of each kind of SQL write to a database above 64 MiB, on three agents. Every figure
+ * is the median of its rounds.
+ *
+ *     --beside OTHER/trivet.mjs    a second cluster runs that build, and the two take turns
+ *     --query                      measures only the long query
  */
 const { values: flags } = parseArgs({
-  options: { beside: { type: "string" }, rounds: { type: "string", default: "3" } },
+  options: {
+    beside: { type: "string" },
+    rounds: { type: "string", default: "3" },
+    query: { type: "boolean" },
+  },
 });
 const SECONDS = 2;
 const TABLES = 1_200;
+const [SALES, SALES_AT_ONCE] = [500_000, 50_000];
+const QUERIES = 11;
+const SETTLE_MS = 10_000;
 
 const contenders: TrivetContender[] = [];
 try {
-  for (const bundle of [BUNDLE, flags.beside ?? []].flat())
-    contenders.push(await TrivetContender.start(bundle));
-  print("", ["this", "beside"].slice(0, contenders.length), contenders.length > 1 ? "ratio" : "");
+  contenders.push(await TrivetContender.start());
+  if (flags.beside !== undefined) contenders.push(await TrivetContender.start(flags.beside));
+  printHead("", contenders);
+  await compareLongQuery();
+  if (!flags.query) await compareWrites();
+} finally {
+  await Promise.all(contenders.map((contender) => contender.end()));
+}
+
+async function compareLongQuery(): Promise<void> {
+  await compareMemory("idle at the start");
+  await execute("CREATE TABLE sale (item, cents)");
+  for (let rows = 0; rows < SALES; rows += SALES_AT_ONCE)
+    await execute(
+      `WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${SALES_AT_ONCE})
+       INSERT INTO sale SELECT 'item ' || (i * 7919 % 1000), i % 5000 FROM n`,
+    );
+  await compareMemory(`idle with ${SALES} rows`);
+  const tookMs = await takeTurns(contenders, QUERIES, async (contender) => {
+    const { agent } = await contender.untilLed();
+    const startMs = performance.now();
+    await agent.rows("SELECT item, count(*), sum(cents) FROM sale GROUP BY item");
+    return performance.now() - startMs;
+  });
+  compare(
+    `GROUP BY over ${SALES} rows, the first time, ms`,
+    0,
+    tookMs.map(([first]) => first ?? null),
+  );
+  compare(`the same, median of ${QUERIES}, ms`, 0, tookMs.map(median));
+  await compareMemory("idle after these queries");
+}
+
+async function compareMemory(when: string): Promise<void> {
+  await delay(SETTLE_MS);
+  const leaders = await Promise.all(contenders.map((contender) => contender.untilLed()));
+  compare(
+    `${when}: MiB RSS of the leader`,
+    1,
+    leaders.map(({ pid }) => memoryOf(pid).rss),
+  );
+}
+
+async function compareWrites(): Promise<void> {
   await execute(
     "CREATE TABLE line (id INTEGER PRIMARY KEY, sale, n, body)",
     "CREATE INDEX by_sale ON line (sale)",
@@ -45,41 +97,42 @@ try {
     ...Array.from({ length: TABLES }, (_, nth) => `CREATE TABLE t${nth} (a)`),
   );
   await measure(`CREATE TABLE IF NOT EXISTS among ${TABLES} tables`, "CREATE TABLE IF NOT EXISTS t0 (a)");
-} finally {
-  await Promise.all(contenders.map((contender) => contender.end()));
 }
 
 async function execute(...statements: readonly string[]): Promise<void> {
-  for (const contender of contenders) await (await contender.untilLed()).agent.execute([...statements]);
+  for (const contender of contenders) {
+    const answer = await (await contender.untilLed()).agent.executeSlow(statements);
+    if (answer.results?.every(({ error }) => error === undefined) !== true)
+      throw new Error(JSON.stringify(answer));
+  }
 }
 
 async function measure(title: string, sql: string): Promise<void> {
   console.log(title);
   for (const clients of CLIENTS) {
-    const measured = contenders.map((): LoadFigures[] => []);
-    // The first round only warms up.
-    for (let round = 0; round <= Number(flags.rounds); round++) {
-      for (const [nth, contender] of contenders.entries()) {
-        const leader = await contender.untilLed();
-        const request = [
-          new URL(leader.agent.url).port,
-          "http",
-          "POST",
-          "/db/execute",
-          JSON.stringify([sql]),
-        ] as const;
-        const figures = await measureLoad(contender, leader, request, { clients, seconds: SECONDS });
-        if (round > 0) measured[nth]?.push(figures);
-      }
-    }
+    const load = async (contender: TrivetContender): Promise<LoadFigures> => {
+      const leader = await contender.untilLed();
+      const request = [
+        new URL(leader.agent.url).port,
+        "http",
+        "POST",
+        "/db/execute",
+        JSON.stringify([sql]),
+      ] as const;
+      return measureLoad(contender, leader, request, { clients, seconds: SECONDS });
+    };
+    // This round only warms up.
+    await takeTurns(contenders, 1, load);
+    const measured = await takeTurns(contenders, Number(flags.rounds), load);
     const row = (unit: string, digits: number, figure: (figures: LoadFigures) => number): void =>
-      compare(
+      compareMedians(
         `  ${clients === 1 ? "1 client" : `${clients} clients`}, ${unit}`,
         digits,
-        measured.map((own) => median(own.map(figure))),
+        measured,
+        figure,
       );
     if (clients === 1) row("median ms", 2, ({ p50Ms }) => p50Ms);
     else row("per second", 0, ({ perSecond }) => perSecond);
-    row("CPU us per write, all members", 0, ({ cpuUsEach: [leader, follower] }) => leader + 2 * follower);
+    row("CPU us per write, all members", 0, ({ cpuUsEach }) => cpuUsEach);
   }
 }

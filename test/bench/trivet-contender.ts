@@ -24,20 +24,21 @@ const READ = JSON.stringify([["SELECT content FROM row WHERE id = ?", 1]]);
 
 /** Three agents with the etcd API and, like every real cluster, a cluster key. */
 export class TrivetContender implements Contender {
-  readonly name = "Trivet";
+  readonly name: string;
   readonly members: readonly TrivetMember[];
   readonly peerPorts: readonly number[];
   readonly #cluster: TestCluster;
   readonly #connections: Agent;
 
-  static async start(bundle = BUNDLE): Promise<TrivetContender> {
+  /** `beside` is the `trivet.mjs` of another build, to run instead of this one. */
+  static async start(beside?: string): Promise<TrivetContender> {
     const ports = await freePorts(3);
     let key = "";
     const cluster = await TestCluster.start(
       3,
       (name) => ["--key", key, "--etcd", `127.0.0.1:${ports[Number(name.slice(1)) - 1]}`],
       {
-        bundle,
+        bundle: beside ?? BUNDLE,
         prepare: async (directory) => {
           key = await newKeyFile(directory);
         },
@@ -46,7 +47,7 @@ export class TrivetContender implements Contender {
     const [first] = cluster.agents;
     await first?.execute([CREATE_TABLE]);
     const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
-    const contender = new TrivetContender(cluster, statuses);
+    const contender = new TrivetContender(beside === undefined ? "Trivet" : "beside", cluster, statuses);
     const leader = await contender.untilLed();
     await leader.write();
     const put = PUT_REQUEST.encode({ key: Buffer.from("row/0"), value: Buffer.from(VALUE) });
@@ -54,7 +55,8 @@ export class TrivetContender implements Contender {
     return contender;
   }
 
-  private constructor(cluster: TestCluster, statuses: readonly AgentStatus[]) {
+  private constructor(name: string, cluster: TestCluster, statuses: readonly AgentStatus[]) {
+    this.name = name;
     this.peerPorts = statuses.map(({ node }) => Number(new URL(node.broker ?? "").port));
     const connections = new Agent({ keepAlive: true, maxSockets: 256 });
     this.#cluster = cluster;

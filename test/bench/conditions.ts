@@ -7,10 +7,10 @@ import { parseArgs } from "node:util";
 import { KILL_WITH_PARENT } from "../harness/agent-place.ts";
 import { BUNDLE } from "../harness/bundle.ts";
 import { findProgram } from "../harness/programs.ts";
-import { CLIENTS, compare, compareLoad, KIB, median, print, warmUp } from "./compare.ts";
+import { CLIENTS, compare, compareLoad, KIB, median, print, printHead, warmUp } from "./compare.ts";
 import type { Contender } from "./contender.ts";
 import { EtcdContender } from "./etcd-contender.ts";
-import { measureCleanStop, measureFailover } from "./failover.ts";
+import { measureCleanStop } from "./failover.ts";
 import { measureFence } from "./fence.ts";
 import { startLimit } from "./limit-contender.ts";
 import { measureLoad, usageOf, wireBytesOf } from "./load.ts";
@@ -19,18 +19,14 @@ import { measureStartUp } from "./start-up.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
 /**
- * `npm run bench`: compares three agents with three etcd members, if etcd is installed. Both run on loopback and on one disk, and one light
- * client loads them in turn. Every figure is the median of its rounds. Ratios within one run are more reliable than figures from different
- * runs.
+ * `npm run bench -- conditions`: compares three agents with three etcd members while they are idle, just started, or short of CPU. Both run
+ * on loopback and on one disk, and one light client loads them in turn. Every figure is the median of its rounds.
  */
 const LOAD = { rounds: 3, seconds: 2 };
 const WARM_UP_SECONDS = 8;
 const COLD_WRITES = 800;
 const CORES = availableParallelism();
-const FLAGS = parseArgs({
-  options: { kills: { type: "string", default: "5" }, limit: { type: "string" } },
-}).values;
-const KILLS = Number(FLAGS.kills);
+const FLAGS = parseArgs({ options: { limit: { type: "string" } } }).values;
 const IDLE_SECONDS = 20;
 /** The last write reaches SQLite's files a second later. */
 const IDLE_SETTLE_MS = 5_000;
@@ -43,32 +39,16 @@ const trivet = await TrivetContender.start();
 const contenders: Contender[] = [trivet];
 try {
   if (hasEtcd) contenders.push(await EtcdContender.start());
-  print(
-    "",
-    contenders.map(({ name }) => name),
-    contenders.length > 1 ? "ratio" : "",
-  );
+  printHead("", contenders);
   await compareIdle("memory per member at the start, MiB RSS");
   await compareOccasionalWrites();
   await compareCold();
-  for (const operation of ["write", "read"] as const) {
-    await warmUp(contenders, operation, WARM_UP_SECONDS);
-    for (const clients of CLIENTS) await compareLoad(contenders, { operation, clients, ...LOAD });
-  }
-  for (const operation of ["read", "write"] as const)
-    await compareLoad(contenders, {
-      operation,
-      clients: 64,
-      ...LOAD,
-      atFollower: true,
-      remark: "at a follower",
-    });
+  await warmUp(contenders, "write", WARM_UP_SECONDS);
   if (FLAGS.limit !== undefined) await compareToLimit(FLAGS.limit);
   await compareCrowded();
   await compareOnOwnCore();
   await warmUp(contenders, "put an object", WARM_UP_SECONDS);
   await compareLoad(contenders, { operation: "put an object", clients: 64, ...LOAD });
-  await compareFailover();
   await compareCleanStop();
   await compareIdle("memory per member after the load, MiB RSS");
   await printOwn();
@@ -166,19 +146,6 @@ async function compareOnOwnCore(): Promise<void> {
   pinAll(`0-${CORES - 1}`);
 }
 
-async function compareFailover(): Promise<void> {
-  const tookMs = contenders.map((): number[] => []);
-  for (let kill = 0; kill < KILLS; kill++) {
-    for (const [nth, contender] of contenders.entries()) tookMs[nth]?.push(await measureFailover(contender));
-  }
-  compare(`kill -9 of the leader to the next write, median of ${KILLS}, ms`, 0, tookMs.map(median));
-  compare(
-    `the same, worst of ${KILLS}, ms`,
-    0,
-    tookMs.map((own) => Math.max(...own)),
-  );
-}
-
 async function compareCleanStop(): Promise<void> {
   const failed: number[] = [];
   for (const contender of contenders) failed.push((await measureCleanStop(contender)).failed);
@@ -224,29 +191,28 @@ async function compareIdle(memoryTitle: string): Promise<void> {
 async function printOwn(): Promise<void> {
   const leader = await trivet.untilLed();
   const follower = trivet.members.find((member) => member !== leader) ?? leader;
+  await warmUp([trivet], "read", WARM_UP_SECONDS);
   const { perSecond } = await measureLoad(trivet, follower, follower.requestOf("read here"), {
     clients: 64,
     ...LOAD,
   });
-  print("reads with level=none, 64 clients, per second", [perSecond.toFixed(0)], "");
+  print("reads with level=none, 64 clients, per second", [perSecond.toFixed(0)]);
 
   const startMs = performance.now();
   for (let request = 0; request < BULK_REQUESTS; request++) await leader.writeMany(BULK_ROWS);
-  print(
-    `${BULK_REQUESTS} requests of ${BULK_ROWS} rows, s`,
-    [((performance.now() - startMs) / 1_000).toFixed(2)],
-    "",
-  );
+  print(`${BULK_REQUESTS} requests of ${BULK_ROWS} rows, s`, [
+    ((performance.now() - startMs) / 1_000).toFixed(2),
+  ]);
 
   for (const hasAddress of [false, true]) {
     const what = `the fence, idle${hasAddress ? ", on standby for a site address" : ""}: % of a core`;
-    print(what, [(await measureFence(hasAddress))?.toFixed(2) ?? "-"], "");
+    print(what, [(await measureFence(hasAddress))?.toFixed(2) ?? "-"]);
   }
 
   const { firstMs, againMs } = await measureStartUp();
-  print("one agent alone: first start to the first write, ms", [firstMs.toFixed(0)], "");
-  print("the same, started again, ms", [againMs.toFixed(0)], "");
+  print("one agent alone: first start to the first write, ms", [firstMs.toFixed(0)]);
+  print("the same, started again, ms", [againMs.toFixed(0)]);
   const files = (await readdir(dirname(BUNDLE))).filter((name) => name.endsWith(".mjs"));
   const sizes = await Promise.all(files.map(async (name) => (await stat(join(dirname(BUNDLE), name))).size));
-  print("JavaScript of the bundle, KiB", [(sizes.reduce((sum, size) => sum + size, 0) / KIB).toFixed(0)], "");
+  print("JavaScript of the bundle, KiB", [(sizes.reduce((sum, size) => sum + size, 0) / KIB).toFixed(0)]);
 }
