@@ -221,9 +221,14 @@ t.test("dryRun() of a batch", async (t) => {
       t.strictSame(await untilEnd([insert, command(sql), insert], 2), { passed: 2, error: null }, sql);
   });
 
-  t.test("ends before the second command of a session", async (t) => {
-    const batch = [command("INSERT INTO t VALUES (2)", 2), insert, command("INSERT INTO t VALUES (1)", 1)];
-    t.strictSame(await untilEnd(batch, 2), { passed: 2, error: null });
+  t.test("runs a session's second write only if the real batch would", async (t) => {
+    const first = command("INSERT INTO t VALUES (2)", 2);
+    const retries = [first, command(ENDLESS_WRITE, 2), command(ENDLESS_WRITE, 1)];
+    t.strictSame(await untilEnd(retries, 3), { passed: 3, error: null });
+    t.match(await untilEnd([first, command(ENDLESS_WRITE, 3)], 2, { blockedMs: () => 9_000 }), {
+      passed: 1,
+      error: { code: "too-expensive" },
+    });
   });
 
   t.test("skips a command that its session has answered", async (t) => {

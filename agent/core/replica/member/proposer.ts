@@ -164,7 +164,7 @@ export class Proposer {
     const refusal = this.#refusalOfAll();
     if (refusal !== null) throw refusal;
     const request = { proposal, deadline, term };
-    const session = "session" in proposal ? proposal.session : null;
+    const session = sessionOf(proposal);
     const { applied } = await (session === null ? this.#enter(request) : this.#enterOnce(request, session));
     return await applied;
   }
@@ -428,6 +428,12 @@ export class Proposer {
     this.#assertLeads(term);
     if (deadline.hasPassed) throw timedOut(null);
   }
+}
+
+/** Returns the session that identifies a retry. A client's session comes first, because the client may retry through any node. */
+function sessionOf(command: Submission): SessionGuard | null {
+  const own = isSqlBatch(command) && command.writes.length === 1 ? command.writes[0]?.session : null;
+  return own ?? ("session" in command ? command.session : null);
 }
 
 function isSqlWrite(request: Request): request is SqlRequest {

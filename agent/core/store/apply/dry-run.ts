@@ -46,16 +46,16 @@ export function dryRun(app: AppFile, options: DryRun): void {
 function runBatch(app: AppFile, { batch, limit, started }: DryRun): StatementError | null {
   const { writes: disk } = app.file.connection.wasm;
   const [endMs, writtenBefore] = [performance.now() + SLOW_CALL_MS, disk.bytes];
+  // A dry run does not update the sessions, so it keeps their sequences here.
+  const sequences = new Map<number, number>();
   const isSkipped = (session: SessionGuard | null): boolean =>
-    session !== null && app.hasResponse(session, batch.timeMs);
-  const [run, isRetry, sessionIds] = [app.runner.begin(batch), isSkipped(batch.session), new Set<number>()];
+    session !== null &&
+    (session.sequence <= (sequences.get(session.id) ?? 0) || app.hasResponse(session, batch.timeMs));
+  const [run, isRetry] = [app.runner.begin(batch), isSkipped(batch.session)];
   for (const [nth, write] of batch.writes.entries()) {
-    const { session } = write;
-    // End the batch at a session's second write. A dry run does not update sessions, so it cannot tell whether that write would run.
-    if (session !== null && sessionIds.has(session.id)) break;
-    if (session !== null) sessionIds.add(session.id);
     Atomics.store(started, 0, nth);
-    if (isRetry || isSkipped(session)) continue;
+    if (isRetry || isSkipped(write.session)) continue;
+    if (write.session !== null) sequences.set(write.session.id, write.session.sequence);
     const refusal = runWrite(app, write, () => run(write, nth), limit.mayGrow);
     if (refusal !== null) return refusal;
     // Stop after a slow or large write. The batch shares one time limit and one disk limit, so the next write might fail unfairly.

@@ -1,0 +1,126 @@
+import { t } from "tap";
+import { Deadline } from "../../../agent/core/replica/deadline.ts";
+import { PUT_REQUEST } from "../../../agent/core/store/data/kv-messages.ts";
+import type { CommandResult } from "../../../agent/core/store/data/types.ts";
+import { systemClock } from "../../../agent/platform/clock.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
+import { runQuery } from "../../unit/store/query.ts";
+import { sqlWrite, statement } from "../../unit/store/store-node.ts";
+import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
+
+/** Tests writes that share a batch, on real logs and databases. Writes that start in the same turn always share one. */
+
+const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
+
+const trio = await ServiceTrio.start(t);
+const [leader, follower] = [trio.get(0), trio.get(1)];
+
+function outcomeOf(write: Promise<CommandResult>): Promise<string | undefined> {
+  return write.then(
+    ([result]) => (result?.kind === "error" ? result.code : result?.kind),
+    ({ code }: TrivetError) => code,
+  );
+}
+
+const run = ({ sql }: ServiceNode, text: string, timeoutMs = DEADLINE_MS) =>
+  outcomeOf(sql.execute([statement(text)], { ...OPTIONS, timeoutMs }));
+const runAll = (node: ServiceNode, texts: readonly string[]) =>
+  Promise.all(texts.map((text) => run(node, text)));
+const insert = (value: number | string): string => `INSERT INTO t VALUES (${value})`;
+
+/** Returns the values in the table, and empties it. */
+async function takeRows(): Promise<unknown> {
+  const options = { level: "linearizable", timeoutMs: DEADLINE_MS } as const;
+  const [result] = await runQuery(trio.get(2).sql, [statement("SELECT a FROM t ORDER BY rowid")], options);
+  await run(leader, "DELETE FROM t");
+  return result?.kind === "rows" ? result.values.flat() : result;
+}
+
+await run(follower, "CREATE TABLE t (a CHECK (a >= 0))");
+
+for (const [role, node] of Object.entries({ leader, follower })) {
+  t.test(`at the ${role}, 100 writes of each kind take one entry`, async (t) => {
+    const forwarded = (): number => trio.network.delivered.get("command/propose") ?? 0;
+    const [entries, requests] = [leader.replica.raft.lastIndex, forwarded()];
+    const values = Array.from({ length: 100 }, (_, nth) => nth);
+    await runAll(node, values.map(insert));
+    const request = PUT_REQUEST.encode({ key: Buffer.from("key"), value: Buffer.of(1) });
+    const puts = await Promise.all(values.map(() => node.kv.write("put", request, OPTIONS)));
+    const messages = [{ topic: "t", payload: Buffer.of(), details: Buffer.of(), isRetained: false }];
+    await Promise.all(
+      values.map(() => node.stream.step({ kind: "commit", reader: null, messages }, OPTIONS)),
+    );
+    t.equal(leader.replica.raft.lastIndex - entries, 3);
+    t.equal(forwarded() - requests, node === leader ? 0 : 3);
+    t.strictSame(
+      puts.map(({ revision }) => revision - (puts[0]?.revision ?? 0)),
+      values,
+      "each put has its own revision",
+    );
+    t.strictSame(await takeRows(), values);
+  });
+
+  t.test(`at the ${role}, a write that fails or is refused affects no other`, async (t) => {
+    let isRefusing = true;
+    leader.replica.proposer.refuseWrites((write) =>
+      isRefusing && write.kind === "sql" && write.statements[0]?.sql === insert(13)
+        ? new TrivetError("disk-full", "Refused.")
+        : null,
+    );
+    t.strictSame(await runAll(node, [13, 1, -1, 13, 2].map(insert)), [
+      "disk-full",
+      "changed",
+      "constraint",
+      "disk-full",
+      "changed",
+    ]);
+    isRefusing = false;
+    t.strictSame(await takeRows(), [1, 2]);
+  });
+
+  t.test(`at the ${role}, a schema change gets an entry of its own`, async (t) => {
+    const entries = leader.replica.raft.lastIndex;
+    const texts = [insert(1), `CREATE TABLE ${role} (a)`, `INSERT INTO ${role} VALUES (1)`];
+    t.strictSame(await runAll(node, texts), ["changed", "changed", "changed"]);
+    t.equal(leader.replica.raft.lastIndex - entries, 3);
+    await takeRows();
+  });
+
+  t.test(`at the ${role}, a short deadline does not cut off the other writes in its entry`, async (t) => {
+    leader.replica.pauseStoring();
+    const [hasty, patient] = [run(node, insert(1), 500), run(node, insert(2))];
+    t.equal(await hasty, "timeout");
+    leader.replica.resumeStoring();
+    t.equal(await patient, "changed");
+    t.strictSame(await takeRows(), [1, 2]);
+  });
+}
+
+t.test("a write that the leader finds invalid affects no other", async (t) => {
+  const deadline = new Deadline(systemClock, DEADLINE_MS);
+  const send = (text: string) =>
+    outcomeOf(follower.datastore.write({ ...sqlWrite([text]), traits: [] }, deadline));
+  t.strictSame(await Promise.all([insert(1), "COMMIT", insert(2)].map(send)), [
+    "changed",
+    "transaction-control",
+    "changed",
+  ]);
+  t.strictSame(await takeRows(), [1, 2]);
+});
+
+t.test("large results split a batch, and every write still gets its own", async (t) => {
+  const texts = [1, 2, 3, 4, 5].map((value) => `${insert(value)} RETURNING zeroblob(900000)`);
+  t.strictSame(await runAll(follower, texts), Array(5).fill("rows"));
+  t.strictSame(await takeRows(), [1, 2, 3, 4, 5]);
+});
+
+t.test(
+  "after a lost response, a batch that was applied in part is completed, and nothing is applied twice",
+  async (t) => {
+    trio.answersToLose = 1;
+    const texts = [insert(1), `${insert(2)} RETURNING zeroblob(5000)`, "CREATE TABLE later (a)", insert(3)];
+    t.strictSame(await runAll(follower, texts), ["changed", "answer-too-large", "changed", "changed"]);
+    t.strictSame(await takeRows(), [1, 2, 3]);
+  },
+);

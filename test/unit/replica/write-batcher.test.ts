@@ -1,0 +1,174 @@
+import { setImmediate as turn } from "node:timers/promises";
+import t, { type Test } from "tap";
+import { BATCH_WEIGHT_MAX, WriteBatcher } from "../../../agent/core/replica/client/write-batcher.ts";
+import { Deadline } from "../../../agent/core/replica/deadline.ts";
+import type { Applied } from "../../../agent/core/replica/member/proposals.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { scopeFor } from "../../harness/test-scope.ts";
+
+/** Tests when batches are sent. The test plays the leader, and names each write by a letter. */
+
+interface Sent {
+  readonly names: string;
+  readonly deadline: Deadline;
+  readonly extend: () => Deadline;
+  /** Answers that the first `count` writes were applied. */
+  readonly apply: (count?: number, refusals?: Applied["refusals"]) => void;
+  readonly fail: (error: TrivetError) => void;
+}
+
+const BUSY = new TrivetError("store-busy", "Not applied.");
+
+function setUp(t: Test, inFlightMax = 8) {
+  const clock = new ManualClock();
+  const sent: Sent[] = [];
+  const ends: Record<string, string> = {};
+  const batcher = new WriteBatcher({
+    scope: scopeFor(t, clock),
+    clock,
+    of: "kv",
+    inFlightMax,
+    notStarted: () => BUSY,
+    propose: ({ writes }, deadline, extend) =>
+      new Promise((resolve, fail) => {
+        const letters = writes.map((write) => (write.kind === "kv" ? (write.request[0] ?? 0) : 0));
+        const apply: Sent["apply"] = (count = writes.length, refusals = undefined) => {
+          const results = letters.slice(0, count).map((id) => [{ kind: "session", id }] as const);
+          resolve({ position: { index: 1, term: 1 }, result: [{ kind: "batch", results }], refusals });
+        };
+        sent.push({ names: String.fromCharCode(...letters), deadline, extend, apply, fail });
+      }),
+  });
+  const write = (names: string, timeoutMs = 10_000, bytes = 1): void => {
+    for (const name of names)
+      batcher
+        .write(
+          { kind: "kv", method: "put", request: Buffer.alloc(bytes, name) },
+          new Deadline(clock, timeoutMs),
+        )
+        .then(
+          ([result]) => (result?.kind === "session" ? String.fromCharCode(result.id) : "?"),
+          ({ code }: TrivetError) => code,
+        )
+        .then((end) => Object.assign(ends, { [name]: end }));
+  };
+  /** Lets `ms` pass, and returns the batches that were sent so far. */
+  const after = async (ms: number): Promise<string> => {
+    await turn();
+    clock.advance(ms);
+    await turn();
+    return sent.map(({ names }) => names).join(" ");
+  };
+  return { clock, sent, ends, write, after };
+}
+
+t.test("a lone write never waits, and sets no timer", async (t) => {
+  const { clock, sent, write, after } = setUp(t);
+  for (const names of ["a", "a b", "a b c"]) {
+    write(names.slice(-1));
+    t.equal(await after(0), names);
+    t.equal(clock.timers, 0);
+    sent.at(-1)?.apply();
+    await after(0);
+  }
+});
+
+t.test("writes that wait for a batch share the next one, and each gets its own result", async (t) => {
+  const { sent, ends, write, after } = setUp(t);
+  write("a");
+  await after(1);
+  write("b");
+  await after(1);
+  write("c");
+  t.equal(await after(1), "a");
+  sent[0]?.apply();
+  t.equal(await after(0), "a bc");
+  sent[1]?.apply();
+  await after(0);
+  t.strictSame(ends, { a: "a", b: "b", c: "c" });
+});
+
+t.test("after a round with four writers, the next waits up to 2 ms for as many", async (t) => {
+  const { sent, write, after } = setUp(t);
+  write("abcd");
+  await after(0);
+  sent[0]?.apply();
+  await after(0);
+  write("efg");
+  t.equal(await after(1), "abcd");
+  write("h");
+  t.equal(await after(0), "abcd efgh");
+  sent[1]?.apply();
+  await after(0);
+  write("i");
+  t.equal(await after(1.9), "abcd efgh");
+  t.equal(await after(0.1), "abcd efgh i");
+});
+
+t.test("a batch is limited by its size, but a large write is sent alone", async (t) => {
+  const { sent, write, after } = setUp(t);
+  write("abc", 10_000, BATCH_WEIGHT_MAX / 2);
+  write("d", 10_000, 2 * BATCH_WEIGHT_MAX);
+  write("e".repeat(257));
+  for (let round = 0; round < 5; round++) await after(2).then(() => sent[round]?.apply());
+  t.equal(await after(2), `ab c d ${"e".repeat(256)} e`);
+});
+
+t.test(
+  "a slow batch is overtaken, up to a limit, and a write that cannot start fails at its deadline",
+  async (t) => {
+    const { ends, write, after } = setUp(t, 2);
+    write("a");
+    await after(0);
+    write("b");
+    t.equal(await after(49), "a");
+    t.equal(await after(1), "a b");
+    write("c", 500);
+    await after(499);
+    t.strictSame(ends, {});
+    t.equal(await after(1), "a b");
+    t.strictSame(ends, { c: "store-busy" });
+  },
+);
+
+t.test("the writes that the leader has neither applied nor refused are sent again", async (t) => {
+  const { sent, ends, write, after } = setUp(t);
+  write("abcd");
+  await after(0);
+  // After a lost response, the stored results can cover a write that the leader would now refuse.
+  sent[0]?.apply(1, [BUSY, null, BUSY, null]);
+  t.equal(await after(0), "abcd bd");
+  t.strictSame(ends, { a: "a", c: "store-busy" });
+});
+
+t.test(
+  "when the earliest deadline passes before the batch is in the log, only that write fails",
+  async (t) => {
+    const { sent, ends, write, after } = setUp(t);
+    write("a");
+    write("b", 100);
+    await after(100);
+    t.equal(sent[0]?.deadline.atMs, 100);
+    sent[0]?.fail(BUSY);
+    t.equal(await after(0), "ab a");
+    t.strictSame(ends, { b: "store-busy" });
+  },
+);
+
+t.test(
+  "while a batch is in doubt, each write waits until its own deadline, and none is sent again",
+  async (t) => {
+    const { sent, ends, write, after } = setUp(t);
+    write("a", 100);
+    write("b", 200);
+    write("c", 300);
+    await after(100);
+    t.equal(sent[0]?.extend().atMs, 300);
+    await after(150);
+    t.strictSame(ends, { a: "timeout", b: "timeout" });
+    sent[0]?.fail(new TrivetError("outcome-unknown", "In doubt."));
+    t.equal(await after(0), "abc");
+    t.equal(ends["c"], "outcome-unknown");
+  },
+);
