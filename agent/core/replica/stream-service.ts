@@ -46,7 +46,7 @@ export interface StreamService {
   agenda(options: ObjectReadOptions): Promise<Agenda>;
   /** Rejects with `not-capturable`, or like `SqlService.execute`. */
   write(request: StreamRequest, options: { readonly timeoutMs: number }): Promise<StatementResult>;
-  /** Rejects like `SqlService.execute`. */
+  /** This node's steps are applied in the order of the calls, unless one of them rejects. Rejects like `SqlService.execute`. */
   step(step: StreamStep, options: { readonly timeoutMs: number }): Promise<StepResult>;
   /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
   reader(name: string | null, options: ObjectReadOptions): Promise<StreamReader | null>;

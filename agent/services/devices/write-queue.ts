@@ -25,15 +25,15 @@ export interface Writer {
 
 /**
  * Gives the MQTT clients on this box their turns to write to the stream. The writers are served round-robin, so one device cannot starve
- * the others. Each session has one write in flight, so its writes are applied in order even if they come from several connections.
+ * the others. The writers of one session are served in order, so that its will follows its last messages, for example.
  */
 export class WriteQueue {
   readonly #scope: Scope;
   readonly #stream: Pick<StreamService, "step">;
   readonly #ready = new Set<Writer>();
   readonly #later = new Set<Writer>();
-  /** The writes in flight, by the name of their session. */
-  readonly #pending = new Map<string, Promise<void>>();
+  /** The writes in flight. The stream applies them in this order. */
+  readonly #pending = new Map<Writer, Promise<void>>();
   #pendingWeight = 0;
   readonly #task: Task;
   readonly #saving: Timeout;
@@ -83,28 +83,33 @@ export class WriteQueue {
       if (this.#pendingWeight >= PENDING_WEIGHT_MAX) return;
       this.#ready.delete(writer);
       const write = writer.take();
-      if (write !== null) this.#pending.set(writer.name, this.#write(writer.name, write));
+      if (write !== null) this.#pending.set(writer, this.#write(writer, write));
     }
   }
 
+  /** Yields the writers that are waiting neither for their own previous write, nor for an earlier writer of their session. */
   *#idleWriters(): Generator<Writer> {
-    for (const writer of [...this.#ready]) if (!this.#pending.has(writer.name)) yield writer;
+    const blocked = new Set<string>();
+    for (const writer of [...this.#ready]) {
+      if (this.#pending.has(writer)) blocked.add(writer.name);
+      if (!blocked.has(writer.name)) yield writer;
+    }
   }
 
-  async #write(name: string, { step, settle }: Write): Promise<void> {
+  async #write(writer: Writer, { step, settle }: Write): Promise<void> {
     const weight = weightOf({ kind: "stream", request: { kind: "step", step } });
     this.#pendingWeight += weight;
     const result = await this.#stream.step(step, { timeoutMs: WRITE_MS }).catch((error: Error) => error);
     this.#pendingWeight -= weight;
-    this.#pending.delete(name);
+    this.#pending.delete(writer);
     settle(result);
     this.#task.wake();
     // A full disk refuses only new messages, so the other writers may succeed.
     if (!(result instanceof Error) || isTrivetError(result, "disk-full")) return;
     // Fail the waiting writers too. Without a quorum, each would take the whole timeout to fail, and the queue would grow.
-    for (const writer of this.#idleWriters()) {
-      this.#ready.delete(writer);
-      writer.take()?.settle(result);
+    for (const waiting of this.#idleWriters()) {
+      this.#ready.delete(waiting);
+      waiting.take()?.settle(result);
     }
   }
 }

@@ -107,6 +107,11 @@ t.test("a retried write is not bound by the deadline of its first attempt", asyn
   const session = { id: await follower.sql.openSession(OPTIONS), sequence: 1 };
   leader.replica.pauseStoring();
   const made = leader.sql.execute([{ sql: "CREATE TABLE third (id)", parameters: [] }], OPTIONS);
+  await until(
+    "it is in the log",
+    DEADLINE_MS,
+    async () => leader.replica.proposer.hasPendingProposals || null,
+  );
   const first = leader.sql.execute(insert(5), { ...OPTIONS, timeoutMs: 100, session });
   const second = leader.sql.execute(insert(5), { ...OPTIONS, session });
   await t.rejects(first, { code: "store-busy" });

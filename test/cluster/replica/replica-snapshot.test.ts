@@ -1,3 +1,4 @@
+import { BATCH_WEIGHT_MAX } from "../../../agent/core/replica/client/write-batcher.ts";
 import { OPEN_RESPONSE, SNAPSHOT_OPEN } from "../../../agent/core/replica/snapshot/snapshot-server.ts";
 import { RETAIN_BYTES, testMembers } from "./member-set.ts";
 
@@ -184,10 +185,10 @@ testMembers("a member without a replica stops accepting entries at the log's lim
   const boundBytes = 4 * RETAIN_BYTES + 1024 * 1024;
   const { logBytes, lastIndex } = replica.status();
   t.ok(logBytes > 4 * RETAIN_BYTES, "it has accepted as many entries as it may");
-  t.ok(logBytes < boundBytes + 48 * 1024, `${logBytes} bytes are kept`);
-  t.ok(lastIndex < rows, `it ends at ${lastIndex}`);
+  t.ok(logBytes < boundBytes + BATCH_WEIGHT_MAX, `${logBytes} bytes are kept`);
+  t.ok(lastIndex < leader.raft.lastIndex, `it ends at ${lastIndex}`);
   const peer = leader.status().peers?.find(({ member }) => member === memberId);
-  t.ok((peer?.match ?? rows) < lastIndex, "and it acknowledges only the entries that it holds");
+  t.ok((peer?.match ?? lastIndex) < lastIndex, "and it acknowledges only the entries that it holds");
   mayFetch = true;
   await members.until("c has a replica, and its log is short", () => {
     const { replicaFault, ...status } = replica.status();
@@ -217,9 +218,9 @@ testMembers(
     }
     await members.write("a", id, rows - id + 1, rowBytes);
     const { logBytes, lastIndex } = replica.status();
-    // Allow for the log's limit plus what can be in flight to a member (1 MiB).
-    t.ok(logBytes < 4 * RETAIN_BYTES + 1024 * 1024 + 48 * 1024, `${logBytes} bytes are kept`);
-    t.ok(lastIndex < rows, `it ends at ${lastIndex}`);
+    // Allow for the log's limit plus what can be in flight to a member (1 MiB and one more entry).
+    t.ok(logBytes < 4 * RETAIN_BYTES + 1024 * 1024 + BATCH_WEIGHT_MAX, `${logBytes} bytes are kept`);
+    t.ok(lastIndex < leader.raft.lastIndex, `it ends at ${lastIndex}`);
     members.network.alterAnswer = (_, body) => body;
     resume();
     t.equal((await members.ids("c", "linearizable")).length, rows);

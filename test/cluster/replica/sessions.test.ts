@@ -167,26 +167,32 @@ t.test("execute() reports an unknown session or an outdated sequence number", as
   t.equal(await count(42), 0);
 });
 
+/** Sends a write in a new session, and lets `incident` happen before the follower notices that the response is lost. */
+async function loseResponse(row: number, incident: (id: number) => Promise<unknown>): Promise<unknown> {
+  const { sql } = trio.follower();
+  const id = await sql.openSession(OPTIONS);
+  // This write opens the follower's own session, so that the lost response is that of the next one.
+  await sql.execute(insert(-row), OPTIONS);
+  trio.answersToLose = 1;
+  trio.onAnswerLost = async () => void (await incident(id));
+  return sql.execute(insert(row), { ...OPTIONS, session: { id, sequence: 1 } });
+}
+
 t.test(
   "after a lost response, an expired or advanced session does not report that nothing was done",
   async (t) => {
-    const { sql } = trio.follower();
-    const incidents = [
-      ageSessions,
-      async (id: number) => {
-        await trio.get(0).sql.execute(insert(50), { ...OPTIONS, session: { id, sequence: 2 } });
-      },
-    ];
-    for (const [nth, incident] of incidents.entries()) {
-      const id = await sql.openSession(OPTIONS);
-      trio.answersToLose = 1;
-      // The write is retried, but by then the session has forgotten it.
-      trio.onAnswerLost = () => incident(id);
-      const row = 51 + nth;
-      const lost = sql.execute(insert(row), { ...OPTIONS, session: { id, sequence: 1 } });
-      await t.rejects(lost, { code: "outcome-unknown", message: /Check before you retry with/ });
-      t.equal(await count(row), 1, "the write was applied");
-    }
+    await t.rejects(loseResponse(51, ageSessions), {
+      code: "outcome-unknown",
+      message: /Check before you retry with/,
+    });
+    const advance = (id: number) =>
+      trio.get(0).sql.execute(insert(50), { ...OPTIONS, session: { id, sequence: 2 } });
+    t.match(
+      await loseResponse(52, advance),
+      [{ kind: "changed" }],
+      "the follower's session still has the result",
+    );
+    t.strictSame([await count(51), await count(52)], [1, 1]);
   },
 );
 

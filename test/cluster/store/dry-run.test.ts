@@ -5,6 +5,7 @@ import type { SqlStatement, SqlWrite } from "../../../agent/core/store/data/type
 import type { DryRunResult } from "../../../agent/core/store/store.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import {
+  applyAll,
   batchOf,
   ENDLESS,
   ENDLESS_WRITE,
@@ -30,14 +31,14 @@ t.test("dryRun() of an endless write", async (t) => {
 
   t.test("fails with too-expensive, and every apply() before and after takes effect once", async (t) => {
     const applied = [2, 3].map((index) =>
-      node.store.apply([entry(index, [`INSERT INTO t VALUES (${index})`])]),
+      applyAll(node.store, [entry(index, [`INSERT INTO t VALUES (${index})`])]),
     );
     const dryRunResult = t.rejects(node.dryRun([ENDLESS_WRITE], SHORT), {
       code: "too-expensive",
       message: /write timed out after 300 ms and was not applied.*Simplify.*smaller writes/,
     });
     const after = [4, 5].map((index) =>
-      node.store.apply([entry(index, [`INSERT INTO t VALUES (${index})`])]),
+      applyAll(node.store, [entry(index, [`INSERT INTO t VALUES (${index})`])]),
     );
     const other = node.rows("SELECT count(*) FROM t");
     t.match(

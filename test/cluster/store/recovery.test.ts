@@ -35,14 +35,14 @@ t.test("query deadlines", async (t) => {
     "query() is cancelled at its deadline, and every apply() before and after takes effect once",
     async (t) => {
       const applied = [1, 2, 3].map((a) =>
-        node.store.apply([entry(node.store.applied.index + a, [`INSERT INTO t VALUES (${a})`])]),
+        applyAll(node.store, [entry(node.store.applied.index + a, [`INSERT INTO t VALUES (${a})`])]),
       );
       const cut = t.rejects(runQuery(node.store, [ENDLESS], { timeoutMs: 500 }), {
         code: "query-timeout",
         message: /timed out after 500 ms\./,
       });
       const after = [5, 6, 7].map((index) =>
-        node.store.apply([entry(index, [`INSERT INTO t VALUES (${index})`])]),
+        applyAll(node.store, [entry(index, [`INSERT INTO t VALUES (${index})`])]),
       );
       const other = node.rows("SELECT count(*) FROM t");
       const results = (await Promise.all([...applied, ...after])).flat(2);

@@ -9,7 +9,7 @@ import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
 import { interceptedDirectory } from "../../harness/intercepted-directory.ts";
 import { copySnapshot, sha256, transfer } from "../../unit/store/copy-snapshot.ts";
 import { runQuery } from "../../unit/store/query.ts";
-import { applyAll, configurationEntry, ENDLESS, entry, StoreNode } from "../../unit/store/store-node.ts";
+import { configurationEntry, ENDLESS, entry, StoreNode } from "../../unit/store/store-node.ts";
 
 const BIG = "INSERT INTO t SELECT hex(randomblob(400)) FROM (VALUES (1), (2), (3), (4), (5), (6), (7), (8))";
 const GONE = { code: "snapshot-gone" };
@@ -286,7 +286,7 @@ t.test("receiveSnapshot()", async (t) => {
       await target.reopen();
       t.equal(target.store.pendingInstall, null);
       const next = entry(target.store.applied.index + 1, [BIG]);
-      t.same(await applyAll(target.store, [next]), await source.store.apply([next]));
+      t.same(await target.store.apply([next]), await source.store.apply([next]));
       t.same(await target.dump(), await source.dump());
     },
   );

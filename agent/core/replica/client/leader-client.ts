@@ -58,7 +58,7 @@ const WAITING_MAX = 4096;
 
 /**
  * How many batches of each kind may be in flight. More than one is in flight only while a batch is slow. Devices can keep the stream busy,
- * so it gets one, and a sale never waits for more than one batch of messages from each box.
+ * so it gets one: a sale then waits for at most one batch of messages from each box, and the stream applies a box's writes in order.
  */
 const BATCHES_MAX = { sql: 8, kv: 8, stream: 1 };
 
