@@ -1,5 +1,6 @@
 import { t } from "tap";
 import { Deadline } from "../../../agent/core/replica/deadline.ts";
+import { COMMAND } from "../../../agent/core/store/command.ts";
 import { PUT_REQUEST } from "../../../agent/core/store/data/kv-messages.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
@@ -122,5 +123,24 @@ t.test(
     const texts = [insert(1), `${insert(2)} RETURNING zeroblob(5000)`, "CREATE TABLE later (a)", insert(3)];
     t.strictSame(await runAll(follower, texts), ["changed", "answer-too-large", "changed", "changed"]);
     t.strictSame(await takeRows(), [1, 2, 3]);
+  },
+);
+
+t.test(
+  "a client that uses the id of a node's own session does not disturb that node's batches",
+  async (t) => {
+    for (const ahead of [1, 100]) {
+      await run(follower, insert(1));
+      const { raft } = leader.replica;
+      const [entry] = raft.entries(raft.lastIndex, raft.lastIndex, 1);
+      const command = entry?.kind === "command" ? COMMAND.decode(entry.command) : null;
+      const { id = 0, sequence = 0 } = (command?.kind === "batch" && command.session) || {};
+      await leader.sql.execute([statement(insert(2))], {
+        ...OPTIONS,
+        session: { id, sequence: sequence + ahead },
+      });
+      t.equal(await run(follower, insert(3)), "changed");
+      t.strictSame(await takeRows(), [1, 2, 3]);
+    }
   },
 );

@@ -162,7 +162,7 @@ t.test("execute() reports an unknown session or an outdated sequence number", as
   await sql.execute(insert(41), { ...OPTIONS, session: { id, sequence: 5 } });
   const stale = sql.execute(insert(42), { ...OPTIONS, session: { id, sequence: 4 } });
   await t.rejects(stale, { code: "session-stale" });
-  const expired = sql.execute(insert(42), { ...OPTIONS, session: { id: id + 1, sequence: 1 } });
+  const expired = sql.execute(insert(42), { ...OPTIONS, session: { id: id + 1_000, sequence: 1 } });
   await t.rejects(expired, { code: "session-expired" });
   t.equal(await count(42), 0);
 });

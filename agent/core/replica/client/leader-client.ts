@@ -2,7 +2,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import { Semaphore } from "../../../platform/async/semaphore.ts";
 import { Budget } from "../../../platform/budget.ts";
 import type { Timer } from "../../../platform/clock.ts";
-import { isTrivetError, type TrivetError } from "../../../platform/trivet-error.ts";
+import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { RequestOptions } from "../../bus/requests/request-client.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { CommandResult, SessionGuard } from "../../store/data/types.ts";
@@ -219,7 +219,11 @@ export class LeaderClient {
         const body = PROPOSE_REQUEST.encode({ term: leader.term, proposal });
         return APPLIED.decode(await this.request(leader, PROPOSE, body, timeouts));
       },
-      check: ({ result }) => throwIfForgotten(result),
+      check: ({ result }) => {
+        throwIfForgotten(result);
+        if (proposal.kind === "batch" && result[0]?.kind !== "batch")
+          throw new TrivetError("session-stale", "A client has used this node's session.");
+      },
     });
   }
 
@@ -267,18 +271,19 @@ export class LeaderClient {
     for (;;) {
       const free = this.#freeSessions.pop() ?? { id: await this.#openSession(deadline), sequence: 0 };
       const session = { id: free.id, sequence: free.sequence + 1 };
-      let isExpired = false;
+      let isUnusable = false;
       try {
         if (deadline.hasPassed) throw this.#notStarted();
         return await this.#propose({ ...proposal, session }, deadline, true, extend);
       } catch (error) {
-        isExpired = isTrivetError(error, "session-expired");
-        if (!isExpired) throw error;
+        isUnusable = isTrivetError(error, "session-expired", "session-stale");
+        if (!isUnusable) throw error;
         // mark: own-sessions: a session of this node had expired
-        // The session had expired, so the command was not applied. Drop the free sessions too, because they have been idle even longer.
+        // The session had expired, or a client has used its id, so the command was not applied. Drop the free sessions too, because they
+        // have been idle even longer.
         this.#freeSessions = [];
       } finally {
-        if (!isExpired) this.#freeSessions.push(session);
+        if (!isUnusable) this.#freeSessions.push(session);
       }
     }
   }
