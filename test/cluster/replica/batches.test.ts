@@ -98,15 +98,16 @@ for (const [role, node] of Object.entries({ leader, follower })) {
   });
 }
 
+/** Forwards a write that the follower has not checked, as if it ran another release. */
+function sendUnchecked(text: string): Promise<string | undefined> {
+  return outcomeOf(
+    follower.datastore.write({ ...sqlWrite([text]), traits: [] }, new Deadline(systemClock, DEADLINE_MS)),
+  );
+}
+
 t.test("a write that the leader finds invalid affects no other", async (t) => {
-  const deadline = new Deadline(systemClock, DEADLINE_MS);
-  const send = (text: string) =>
-    outcomeOf(follower.datastore.write({ ...sqlWrite([text]), traits: [] }, deadline));
-  t.strictSame(await Promise.all([insert(1), "COMMIT", insert(2)].map(send)), [
-    "changed",
-    "transaction-control",
-    "changed",
-  ]);
+  const outcomes = await Promise.all([insert(1), "COMMIT", insert(2)].map(sendUnchecked));
+  t.strictSame(outcomes, ["changed", "transaction-control", "changed"]);
   t.strictSame(await takeRows(), [1, 2]);
 });
 
@@ -121,7 +122,13 @@ t.test(
   async (t) => {
     trio.answersToLose = 1;
     const texts = [insert(1), `${insert(2)} RETURNING zeroblob(5000)`, "CREATE TABLE later (a)", insert(3)];
-    t.strictSame(await runAll(follower, texts), ["changed", "answer-too-large", "changed", "changed"]);
+    // The leader ends the first entry before the schema change.
+    t.strictSame(await Promise.all(texts.map(sendUnchecked)), [
+      "changed",
+      "answer-too-large",
+      "changed",
+      "changed",
+    ]);
     t.strictSame(await takeRows(), [1, 2, 3]);
   },
 );

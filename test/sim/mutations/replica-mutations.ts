@@ -41,8 +41,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "append the writes that follow the end of a dry run",
     file: "core/replica/member/proposer.ts",
-    find: "(proposal, nth) => nth === passed ||",
-    replace: "(proposal, nth) =>",
+    find: "Math.min(passed,",
+    replace: "Math.min(",
     seeds: 300,
   },
   {

@@ -10,7 +10,7 @@ import type { CommandResult, Write } from "../../store/data/types.ts";
 import type { Deadline } from "../deadline.ts";
 import { msToEnter } from "../member/proposal-queue.ts";
 import type { Applied } from "../member/proposals.ts";
-import type { Batch, BatchedWrite } from "../proposal.ts";
+import { type Batch, type BatchedWrite, mayChangeSchema } from "../proposal.ts";
 import { overloaded, writeTimeout } from "../sql-errors.ts";
 
 /** The limit on a batch's `weightOf`, unless it has only one write. Batches must stay small, because other writes wait while one is applied. */
@@ -114,7 +114,8 @@ export class WriteBatcher {
   #takeBatch(): readonly Waiting[] {
     let weight = 0;
     const end = this.#waiting.findIndex(({ write }, nth) => {
-      weight += weightOf(write);
+      // A schema change goes alone. It may run for a minute, and another write's deadline would interrupt it.
+      weight += mayChangeSchema(write) ? Number.POSITIVE_INFINITY : weightOf(write);
       return nth > 0 && weight > BATCH_WEIGHT_MAX;
     });
     return this.#waiting.splice(0, end < 0 ? this.#waiting.length : end);

@@ -245,13 +245,9 @@ export class Proposer {
     const refusals = proposals.map((proposal, nth) => (nth === passed && error) || this.#refusal(proposal));
     const [first = null] = refusals;
     if (first !== null && refusals.every((refusal) => refusal?.code === first.code)) throw first;
-    const end = proposals.findIndex(
-      (proposal, nth) =>
-        nth === passed ||
-        refusals[nth] !== null ||
-        (nth > 0 && [proposal, ...proposals.slice(0, 1)].some(mayChangeSchema)),
-    );
-    if (end < 0) return { admitted: command };
+    const [refusedAt, schemaAt] = [refusals.findIndex(Boolean), proposals.findIndex(mayChangeSchema)];
+    const end = Math.min(passed, ...[refusedAt, schemaAt === 0 ? 1 : schemaAt].filter((nth) => nth >= 0));
+    if (end >= proposals.length) return { admitted: command };
     // mark: replica: only the front of a batch enters the log
     return { admitted: { ...command, writes: proposals.slice(0, end) }, refusals };
   }
