@@ -124,12 +124,12 @@ export class LeaseExpiry {
     const period = this.#period;
     period.toRenew ??= new Set(await this.#findRenewable());
     const { toRenew } = period;
-    for (const all = [...toRenew]; all.length > 0; ) {
-      const ids = all.splice(-RENEWALS_AT_ONCE);
-      await this.#propose(
-        ids.map((id) => ({ kind: "kv", method: "lease-keep-alive", request: LEASE_REQUEST.encode({ id }) })),
+    while (toRenew.size > 0) {
+      const ids = [...toRenew].slice(0, RENEWALS_AT_ONCE);
+      const renewals = ids.map(
+        (id): KvWrite => ({ kind: "kv", method: "lease-keep-alive", request: LEASE_REQUEST.encode({ id }) }),
       );
-      for (const id of ids) toRenew.delete(id);
+      for (const id of ids.slice(0, await this.#propose(renewals))) toRenew.delete(id);
     }
   }
 
@@ -147,14 +147,13 @@ export class LeaseExpiry {
       .map(({ id }) => id);
   }
 
-  /** The leader never refuses just some of these writes, because none of them adds data. A batch without writes is a barrier. */
-  async #propose(writes: readonly KvWrite[]): Promise<void> {
+  /** Proposes a batch, and resolves with the number of writes that were applied. A batch without writes is a barrier. */
+  async #propose(writes: readonly KvWrite[]): Promise<number> {
     const { proposer, clock } = this.#options;
     const deadline = new Deadline(clock, TIMEOUT_MS);
-    await deadline.race(
-      proposer.propose({ kind: "batch", session: null, of: "kv", writes }, deadline),
-      writeTimeout,
-    );
+    const batch = { kind: "batch", session: null, of: "kv", writes } as const;
+    const [result] = (await deadline.race(proposer.propose(batch, deadline), writeTimeout)).result;
+    return result?.kind === "batch" ? result.results.length : 0;
   }
 }
 
