@@ -36,6 +36,7 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
   collector: { about: "10,000 sites that send data to head office", script: "collector.js" },
   etcd: { about: "the etcd API against etcd", script: "etcd-api.js", env: AS_SERVICE },
   kubernetes: { about: "the cost of three idle boxes with Kubernetes", script: "kubernetes.js" },
+  images: { about: "the time until an image is on three boxes, against curl and ctr", script: "images.js" },
   failover: {
     about: "the time until pods are ready elsewhere after a power cut",
     script: "power-cuts.js",

@@ -1,5 +1,5 @@
 import { execFileSync } from "node:child_process";
-import { createHash } from "node:crypto";
+import { createHash, randomBytes } from "node:crypto";
 import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
@@ -31,6 +31,11 @@ export function writeProgramImage(file: string, tag: string, path: string): void
     const libraries = execFileSync("ldd", [process.execPath], { encoding: "utf8" }).match(/\/\S+/g) ?? [];
     for (const path of libraries) cpSync(path, join(root, path), { dereference: true });
   });
+}
+
+/** Writes an image with one file of random bytes, which nothing can compress and no box has yet. */
+export function writeRandomImage(file: string, tag: string, bytes: number): void {
+  writeImage(file, tag, (root) => writeFileSync(join(root, "random"), randomBytes(bytes)));
 }
 
 /** The part of the OCI distribution specification that a pull needs. It serves the files of a directory by their digests. */
