@@ -1,6 +1,6 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { copyFile, open, readFile, rename, rm, writeFile } from "node:fs/promises";
+import { copyFile, open, readFile, rm, writeFile } from "node:fs/promises";
 import { constants } from "node:os";
 import { basename, dirname, join } from "node:path";
 import { dump } from "js-yaml";
@@ -141,12 +141,10 @@ const importImages: Command = {
     const hidden = join(IMAGES_DIRECTORY, `.${name}`);
     try {
       await copyFile(file, hidden);
-      // Test the archive first, so that a bad file does not replace a good one.
-      await callHost("try-image", name);
       const copy = await open(hidden);
       await copy.chmod(0o600);
       await copy.sync().finally(() => copy.close());
-      await rename(hidden, join(IMAGES_DIRECTORY, name));
+      await callHost("add-image-archive", name);
     } catch (cause) {
       await rm(hidden, { force: true });
       throw new TrivetError("bad-image", `${file} was not imported: ${messageOf(cause)}`, { cause });

@@ -33,6 +33,7 @@ import {
 import { type HostVerbs, IMPORT_MS } from "../../services/kubernetes/host-client.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
 import {
+  addArchive,
   CONTAINERD_SOCKET,
   ctr,
   exportImage,
@@ -42,7 +43,6 @@ import {
   listBlobs,
   receiveImage,
   storeArchive,
-  tryImage,
 } from "./images.ts";
 import { POLICY_TABLE, replaceTable, setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
 import {
@@ -224,7 +224,7 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
     apply: withLock(box, (spec) => applySpec(host, parseBoxSpec(spec))),
     stop: withLock(box, () => stopKubernetes(host)),
     "import-images": withLock(images, importImages),
-    "try-image": withLock(images, tryImage),
+    "add-image-archive": withLock(images, addArchive),
     "keep-images": withLock(images, keepImages),
     "list-blobs": withLock(images, listBlobs),
     // Export without a lock. With one, two boxes that fetch images from each other would deadlock.

@@ -76,7 +76,7 @@ export async function importImages(): Promise<void> {
       faults.push(`Cannot import ${path} (${outcome.fault}). Replace or remove the file.`);
     else if (outcome !== known) for (const name of outcome.names) renewed.add(name);
   }
-  await replaceFileAt(OUTCOMES_FILE, JSON.stringify(outcomes));
+  await writeOutcomes(outcomes);
   await pin(namesIn(outcomes));
   if (faults.length > 0) throw new TrivetError("bad-image", faults.join(" "));
 }
@@ -85,6 +85,10 @@ export async function importImages(): Promise<void> {
 async function readOutcomes(): Promise<Readonly<Record<string, Outcome>>> {
   const text = (await unlessMissing(readFile(OUTCOMES_FILE, "utf8"))) ?? "";
   return (parseJsonObject(text) ?? {}) as Readonly<Record<string, Outcome>>;
+}
+
+function writeOutcomes(outcomes: Readonly<Record<string, Outcome>>): Promise<void> {
+  return replaceFileAt(OUTCOMES_FILE, JSON.stringify(outcomes));
 }
 
 function namesIn(outcomes: Readonly<Record<string, Outcome>>): readonly string[] {
@@ -164,10 +168,21 @@ async function toOutcome(importing: Promise<readonly string[]>): Promise<Outcome
 }
 
 /** See `HostVerbs`. Rejects with `bad-request` for an invalid name, or with the import's error. */
-export async function tryImage(name: unknown): Promise<void> {
+export async function addArchive(name: unknown): Promise<void> {
   if (typeof name !== "string" || !isArchiveName(name))
     throw new TrivetError("bad-request", "Invalid archive name.");
-  await importArchive(() => openArchive(join(IMAGES_DIRECTORY, `.${name}`)));
+  await adoptArchive(join(IMAGES_DIRECTORY, `.${name}`), name);
+}
+
+/**
+ * Imports a hidden file, and only then gives it its name, so that a bad archive does not replace a good one. The recorded outcome saves
+ * `importImages` a second import. It is left out if another archive is newer, because that archive must then be imported again to win.
+ */
+async function adoptArchive(hidden: string, name: string): Promise<void> {
+  const names = await importArchive(() => openArchive(hidden, name));
+  await rename(hidden, join(IMAGES_DIRECTORY, name));
+  const newest = (await listArchives()).at(-1);
+  if (newest?.name === name) await writeOutcomes({ ...(await readOutcomes()), [newest.stamp]: { names } });
 }
 
 const WORKLOAD_ARCHIVE = /^workload-([0-9a-f]{64})\./;
@@ -186,11 +201,7 @@ export async function storeArchive(archive: Readable): Promise<void> {
   }
   try {
     await writeFile(unfinished, chunks(), { flush: true });
-    await importArchive(() => openArchive(unfinished, isPacked));
-    await rename(
-      unfinished,
-      join(IMAGES_DIRECTORY, `workload-${hash.digest("hex")}.${isPacked ? "tgz" : "tar"}`),
-    );
+    await adoptArchive(unfinished, `workload-${hash.digest("hex")}.${isPacked ? "tgz" : "tar"}`);
   } finally {
     await rm(unfinished, { force: true });
   }
@@ -208,15 +219,17 @@ export async function keepArchives(hashes: unknown): Promise<readonly string[]> 
 }
 
 /** Runs containerd's client on Kubernetes' containers and images. Resolves with the lines that it prints. */
-export async function ctr(args: readonly string[], input?: Readable): Promise<readonly string[]> {
-  const printed = await runTool("ctr", [...CTR_FLAGS, ...args], input, input && IMPORT_MS);
+export async function ctr(args: readonly string[]): Promise<readonly string[]> {
+  const printed = await runTool("ctr", [...CTR_FLAGS, ...args]);
   return printed.split("\n").filter((line) => line !== "");
 }
 
-function openArchive(path: string, isPacked = path.endsWith("gz")): Readable {
-  const file = createReadStream(path);
+/** A tar stream, or the path of a tar file, which `ctr` reads faster by itself than through a pipe. */
+type Tar = Readable | string;
+
+function openArchive(path: string, name = path): Tar {
   // The callback can ignore errors, since the returned stream emits them too.
-  return isPacked ? pipeline(file, createGunzip(), () => undefined) : file;
+  return name.endsWith("gz") ? pipeline(createReadStream(path), createGunzip(), () => undefined) : path;
 }
 
 /**
@@ -258,24 +271,30 @@ function isId(name: string): boolean {
 }
 
 /** Imports an archive, and resolves with the names of its images once they are durable. */
-async function importArchive(open: () => Readable): Promise<readonly string[]> {
+async function importArchive(open: () => Tar): Promise<readonly string[]> {
   await undoUnsyncedImport();
   await dropPartialImports();
   await replaceFileAt(UNSYNCED_FILE, JSON.stringify((await listImages()).map(({ digest }) => digest)));
   await syncDirectory(STATE_DIRECTORY);
-  const lines = await ctr(await findImportCommand(), open()).finally(async () => {
+  const names = await runImport(open).finally(async () => {
     await runTool("sync", ["--file-system", STATE_DIRECTORY], "", IMPORT_MS);
     await rm(UNSYNCED_FILE);
   });
-  const names = lines.flatMap((line) => /^unpacking (\S+)/.exec(line)?.[1] ?? []);
   if (names.length === 0) throw new Error("the archive has no tagged image; save the image by its tag");
   return names;
 }
 
-/** Without `--local`, containerd 2 prints only a progress display, which cuts the images' names short. containerd 1.6 lacks the flag. */
-async function findImportCommand(): Promise<readonly string[]> {
+/**
+ * Resolves with the names of the imported images. Without `--local`, containerd 2 prints only a progress display, which cuts the names
+ * short. containerd 1.6 lacks the flag.
+ */
+async function runImport(open: () => Tar): Promise<readonly string[]> {
   const help = await ctr(["images", "import", "--help"]);
-  return ["images", "import", ...(help.some((line) => line.includes("--local")) ? ["--local"] : []), "-"];
+  const flags = help.some((line) => line.includes("--local")) ? ["--local"] : [];
+  const tar = open();
+  const [file, input] = typeof tar === "string" ? [tar, ""] : ["-", tar];
+  const printed = await runTool("ctr", [...CTR_FLAGS, "images", "import", ...flags, file], input, IMPORT_MS);
+  return printed.split("\n").flatMap((line) => /^unpacking (\S+)/.exec(line)?.[1] ?? []);
 }
 
 /** Pins the `wanted` images. Resolves with the names of all images that were already pinned before this call. */

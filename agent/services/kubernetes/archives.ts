@@ -1,3 +1,5 @@
+import { once } from "node:events";
+import { watch } from "node:fs";
 import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { unlessMissing } from "../../platform/files/directory.ts";
@@ -25,4 +27,12 @@ export async function listArchives(): Promise<readonly Archive[]> {
       archives.push({ name, stamp: `${name} ${file.size} ${file.mtimeMs}`, mtimeMs: file.mtimeMs });
   }
   return archives.sort((a, b) => a.mtimeMs - b.mtimeMs);
+}
+
+/** Calls `onChange` whenever an archive appears or disappears, until `signal` aborts. Rejects if the directory cannot be watched. */
+export async function watchArchives(signal: AbortSignal, onChange: () => void): Promise<void> {
+  const watcher = watch(IMAGES_DIRECTORY, { signal }, (event, name) => {
+    if (event === "rename" && isArchiveName(name ?? "")) onChange();
+  });
+  await once(watcher, "close");
 }

@@ -14,8 +14,8 @@ export interface HostVerbs {
   readonly stop: null;
   /** Imports the archives of `IMAGES_DIRECTORY` that are new or changed. */
   readonly "import-images": null;
-  /** Imports the hidden file `.NAME` in `IMAGES_DIRECTORY`. If that succeeds, the caller renames it to `NAME`. */
-  readonly "try-image": string;
+  /** Imports the hidden file `.NAME` in `IMAGES_DIRECTORY`. If that succeeds, renames it to `NAME`. */
+  readonly "add-image-archive": string;
   /** Pins the listed images and those from archives, so that the kubelet keeps them, and unpins the rest. Returns the box's images. */
   readonly "keep-images": readonly string[];
   /** Returns the SHA-256 of each layer and other blob that the box has. */

@@ -189,6 +189,19 @@ t.test("three boxes with Kubernetes", async (t) => {
     await two.untilHealthy(3);
   });
 
+  await step("the command imports an archive only once, and every box gets its image", async (t) => {
+    const [name, file] = ["trivet.local/once:1", join(shop.directory, "once.tar")];
+    const ctr = ["ctr", "-a", CONTAINERD_SOCKET, "-n", "k8s.io", "images"];
+    writeBusyboxImage(file, name, "once");
+    await one.trivet("image", "import", file);
+    // Another import would remove this label.
+    await one.run([...ctr, "label", name, "imports=1"]);
+    writeBusyboxImage(join(one.images, "next.tar"), "trivet.local/next:1");
+    for (const box of boxes) await box.untilImage(name);
+    await one.untilImage("trivet.local/next:1");
+    t.match(await one.listImages(), "imports=1");
+  });
+
   await step("the till in examples/ writes to Trivet's SQL, and a pod calls the API", async (t) => {
     const image = join(shop.directory, "node.tar");
     writeNodeImage(image, "node:24-alpine");
@@ -311,6 +324,8 @@ t.test("three boxes with Kubernetes", async (t) => {
     const [digests, known] = [(await three.listImages()).match(/sha256:\w+/g), readdirSync(snapshots)];
     writeBusyboxImage(join(shop.directory, "cut.tar"), "trivet.local/cut:1", "a layer of its own");
     await three.trivet("image", "import", join(shop.directory, "cut.tar"));
+    // A fetch would discard the half-done import below.
+    await two.untilImage("trivet.local/cut:1");
     const ctr = `ctr -a ${CONTAINERD_SOCKET} -n k8s.io`;
     writeNodeImage(join(shop.directory, "half.tar"), "trivet.local/half:1");
     await two.run([

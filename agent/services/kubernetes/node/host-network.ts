@@ -11,7 +11,7 @@ const NAMESERVERS_MAX = 3;
 const ANYWHERE = "00000000";
 const FILES = systemFilesAt("");
 
-/** Polls the box's networks and image archives, because the agent gets no events when they change. */
+/** Polls the box's networks and image archives, because no event tells the agent that a network has changed or that a file is complete. */
 export class HostNetwork {
   /** The box's networks, except loopback and the pod bridge. The one with the default route comes first. Null until the first read. */
   links: readonly ServedNetwork[] | null = null;

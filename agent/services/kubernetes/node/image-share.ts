@@ -7,6 +7,7 @@ import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
 import type { ObjectsService } from "../../../core/replica/objects-service.ts";
 import { parseJsonObject } from "../../../platform/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import { watchArchives } from "../archives.ts";
 import { callHost, type Image, openHost } from "../host-client.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
 import type { LocalNode } from "./local-node.ts";
@@ -83,6 +84,9 @@ export class ImageShare {
   #isFetching = false;
   /** The number of `import-images` calls that have ended, successfully or not. */
   #imports = 0;
+  #isWatching = false;
+  /** The number of times that an archive has appeared or disappeared. */
+  #archiveChanges = 0;
 
   constructor(options: ImageShareOptions) {
     this.#options = options;
@@ -136,13 +140,14 @@ export class ImageShare {
     if (archives !== null) reconciler.ensure("import the images", archives, importAll, repeatMs);
     const all = this.#offers.all;
     if (this.#imports === 0 || pods === null || all === null) return;
+    if (!this.#isWatching) this.#watchArchives();
     const offered = boxes.flatMap((each) => (each === nodeId ? [] : (all.get(each) ?? [])));
     for (const name of pods.flatMap(({ images }) => images)) this.#usedMs.set(name, nowMs);
     for (const [name, ms] of this.#usedMs) if (nowMs > ms + LINGER_MS) this.#usedMs.delete(name);
     const inUse = [...this.#usedMs.keys()].sort();
     this.#kept = [...new Set(offered.map(({ name }) => name))].sort();
-    const isListed =
-      reconciler.ensure("list the images", [this.#imports, inUse, this.#kept], () => this.#list()) === "done";
+    const causes = [this.#imports, this.#archiveChanges, inUse, this.#kept];
+    const isListed = reconciler.ensure("list the images", causes, () => this.#list()) === "done";
     const own = this.#held
       .filter(({ name, isArchived }) => isArchived || inUse.includes(name))
       .slice(0, OFFERS_MAX);
@@ -163,6 +168,16 @@ export class ImageShare {
       if (!isListed || !isDue || this.#isFetching || sources.length === 0) reconciler.keep(name);
       else reconciler.ensure(name, image.digest, () => this.#fetch(image, sources));
     }
+  }
+
+  /** An archive that a command adds is already imported, so the box offers its images at once. Without the watch, the next scans find it. */
+  #watchArchives(): void {
+    const { scope, logger, onChange } = this.#options;
+    this.#isWatching = true;
+    watchArchives(scope.signal, () => {
+      this.#archiveChanges++;
+      onChange();
+    }).catch((reason: unknown) => logger.log("debug", "Cannot watch the image archives.", { reason }));
   }
 
   async #list(): Promise<void> {
