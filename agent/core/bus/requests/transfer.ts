@@ -1,6 +1,7 @@
 import { randomUUID } from "node:crypto";
 import type { Readable } from "node:stream";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
+import { setHeapGrowth } from "../../../platform/heap-growth.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { RequestOptions } from "./request-client.ts";
 import type { RequestHandler } from "./request-server.ts";
@@ -29,6 +30,8 @@ interface Outgoing {
   readonly transfer: string;
   readonly stream: Promise<Readable>;
   last: { readonly offset: number; readonly chunk: Promise<Buffer> } | null;
+  /** The chunk after `last`. It is read while `last` travels, so that the disk and the network work at the same time. */
+  next: Promise<Buffer>;
   readonly idle: Timeout;
 }
 
@@ -38,6 +41,11 @@ const TIMEOUT_MS = 5_000;
 const TRIES_MAX = 6;
 /** The source abandons a transfer that is idle for this long. It is generous, because a slow SD card may need most of it for a chunk. */
 const IDLE_MS = 120_000;
+/**
+ * How far the heap may grow between full garbage collections while chunks flow. V8 counts discarded buffers as growth, and by default lets
+ * a small heap grow so little that it would collect after every few chunks, which takes more CPU than the transfer itself.
+ */
+const HEAP_GROWTH_PERCENT = 200;
 
 /** Sends and receives large streams in chunks, over one bus method. `Subject` says which stream is wanted, and must be plain JSON. */
 export class Transfers<Subject> {
@@ -46,6 +54,7 @@ export class Transfers<Subject> {
   readonly #open: (subject: Subject) => Promise<Readable>;
   /** Keyed by the receiver's node ID. */
   readonly #outgoing = new Map<string, Outgoing>();
+  readonly #heapReset: Timeout;
 
   /** `open` returns the stream that another node has asked for. If it rejects, the receiver gets the error. */
   constructor(options: TransferOptions, method: string, open: (subject: Subject) => Promise<Readable>) {
@@ -53,6 +62,7 @@ export class Transfers<Subject> {
     this.#method = method;
     this.#open = open;
     const { scope, bus } = options;
+    this.#heapReset = scope.timeout();
     scope.defer(
       bus.handle(method, (from, body) => this.#serve(from, JSON.parse(Buffer.from(body).toString()))),
     );
@@ -77,6 +87,7 @@ export class Transfers<Subject> {
   async #request(source: string, request: ChunkRequest<Subject>): Promise<Uint8Array> {
     const { bus, scope } = this.#options;
     const body = Buffer.from(JSON.stringify(request));
+    this.#letHeapGrow();
     for (let tries = 1; ; tries++) {
       try {
         return await bus.request(source, this.#method, body, { timeoutMs: TIMEOUT_MS, signal: scope.signal });
@@ -90,14 +101,27 @@ export class Transfers<Subject> {
     if (subject !== undefined && this.#outgoing.get(from)?.transfer !== transfer) {
       this.#end(from);
       const idle = this.#options.scope.timeout();
-      this.#outgoing.set(from, { transfer, stream: this.#open(subject), last: null, idle });
+      const stream = this.#open(subject);
+      this.#outgoing.set(from, { transfer, stream, last: null, next: stream.then(nextChunk), idle });
     }
     const running = this.#outgoing.get(from);
     if (running?.transfer !== transfer || offset < (running.last?.offset ?? 0))
       throw new TrivetError("download-failed", "the other box aborted the transfer.");
     running.idle.set(IDLE_MS, () => this.#end(from));
-    if (running.last?.offset !== offset) running.last = { offset, chunk: running.stream.then(nextChunk) };
+    this.#letHeapGrow();
+    if (running.last?.offset !== offset) {
+      running.last = { offset, chunk: running.next };
+      running.next = running.next.then(() => running.stream).then(nextChunk);
+      // The receiver gets a failure when it asks for that chunk, which it may never do.
+      running.next.catch(() => undefined);
+    }
     return running.last.chunk;
+  }
+
+  /** Applies `HEAP_GROWTH_PERCENT` until the chunks pause. */
+  #letHeapGrow(): void {
+    setHeapGrowth(HEAP_GROWTH_PERCENT);
+    this.#heapReset.set(TIMEOUT_MS, () => setHeapGrowth(null));
   }
 
   #end(from: string): void {
