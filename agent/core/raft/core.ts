@@ -175,8 +175,8 @@ export class Core {
   }
 
   /** Returns a random election timeout in [T, 2T) (Raft 5.2). */
-  drawElectionMs(): number {
-    return this.timing.electionMs * (1 + this.#random());
+  drawElectionMs(baseMs = this.timing.electionMs): number {
+    return baseMs * (1 + this.#random());
   }
 
   enterTerm(term: number): void {

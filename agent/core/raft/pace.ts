@@ -9,6 +9,11 @@ export interface Timing {
    * pause when it leads. As a follower, it still accepts such offers.
    */
   readonly idleHeartbeatMs?: number;
+  /**
+   * The base election timeout of a member that has just started. A short one ends the wait when all members start together, as after a
+   * power cut. If there is a leader, the early pre-vote fails and does no harm. If absent, the first timeout is like any other.
+   */
+  readonly firstElectionMs?: number;
 }
 
 /** The election timeout T is at least this multiple of the round-trip time or the disk's write latency, whichever is larger. */

@@ -49,6 +49,9 @@ export class Raft {
   constructor(options: RaftOptions) {
     this.#core = new Core(options);
     this.#roles = new Roles(this.#core, this.#reads);
+    const { firstElectionMs } = this.#core.timing;
+    if (firstElectionMs !== undefined)
+      this.#roles.follower?.campaignWithin(this.#core.drawElectionMs(firstElectionMs));
   }
 
   get id(): MemberId {

@@ -216,6 +216,7 @@ export function openMembership(
       heartbeatMs: settings.heartbeatMs,
       electionMs: settings.electionTimeoutMs,
       electionMaxMs: settings.electionTimeoutMsMax,
+      firstElectionMs: settings.heartbeatMs,
       ...(settings.idleHeartbeatMs > settings.heartbeatMs && { idleHeartbeatMs: settings.idleHeartbeatMs }),
     },
     logRetainBytes: settings.logRetainBytes,

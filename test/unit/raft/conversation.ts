@@ -18,6 +18,8 @@ export interface ConversationOptions {
   readonly limits?: RaftLimits;
   /** By default, leaders never go quiescent. */
   readonly idleHeartbeatMs?: number;
+  /** By default, a member that starts waits for a whole election timeout. */
+  readonly firstElectionMs?: number;
 }
 
 /** Selects messages by kind, sender and recipient. All given fields must match. */
@@ -55,11 +57,13 @@ export class Conversation {
     [];
   readonly #ofMembers: Pick<ConversationOptions, "termLeapMax" | "limits">;
   readonly #idleHeartbeatMs: number | undefined;
+  readonly #firstElectionMs: number | undefined;
   #nowMs = 0;
 
   constructor(options: ConversationOptions) {
     this.#ofMembers = options;
     this.#idleHeartbeatMs = options.idleHeartbeatMs;
+    this.#firstElectionMs = options.firstElectionMs;
     const disks = disksOf(options.members);
     for (const [at, [id, disk]] of disks.entries()) {
       this.#add(id, disk, options.jitter?.[id] ?? at / disks.length);
@@ -282,6 +286,7 @@ export class Conversation {
       electionMs: ELECTION_MS,
       electionMaxMs: ELECTION_MAX_MS,
       ...(this.#idleHeartbeatMs && { idleHeartbeatMs: this.#idleHeartbeatMs }),
+      ...(this.#firstElectionMs && { firstElectionMs: this.#firstElectionMs }),
     };
     const member = new Member({ ...this.#ofMembers, id, disk, timing, random: () => jitter });
     this.#members.set(id, member);

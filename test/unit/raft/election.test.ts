@@ -1,7 +1,7 @@
 import t from "tap";
 import type { VoteRequest } from "../../../agent/core/raft/messages.ts";
 import { EMPTY_CONFIGURATION } from "../../../agent/core/raft/types.ts";
-import { Conversation } from "./conversation.ts";
+import { Conversation, ELECTION_MS, HEARTBEAT_MS } from "./conversation.ts";
 import { bootstrapDisk, diskOfTerms, EMPTY_DISK, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";
 
@@ -415,3 +415,30 @@ t.test("needs both majorities of a joint configuration to elect and to commit", 
 function voteRequest(from: string, to: string, term: number): VoteRequest {
   return { kind: "vote-request", from, to, term, lastIndex: 1, lastTerm: 1, transfer: false };
 }
+
+t.test(
+  "members that start together after a power cut elect a leader within an election timeout",
+  async (t) => {
+    const members = ["a", "b", "c"];
+    const conversation = new Conversation({ members, firstElectionMs: HEARTBEAT_MS });
+    conversation.elect("a");
+    for (const id of members) conversation.crash(id);
+    for (const id of members) conversation.restart(id);
+    conversation.run(ELECTION_MS / 2);
+    t.same(members.map((id) => conversation.raft(id).role).sort(), ["follower", "follower", "leader"]);
+  },
+);
+
+t.test("the early campaign of a member that restarts does not depose the leader", async (t) => {
+  const conversation = new Conversation({ members: ["a", "b", "c"], firstElectionMs: HEARTBEAT_MS });
+  conversation.elect("a");
+  const { term } = conversation.raft("a");
+  conversation.crash("c");
+  conversation.fate = ({ kind, to }) => (to === "c" && kind !== "pre-vote-response" ? "is lost" : "arrives");
+  conversation.restart("c");
+  conversation.run(2 * HEARTBEAT_MS);
+  t.equal(conversation.raft("c").role, "pre-candidate");
+  conversation.fate = () => "arrives";
+  conversation.run(2 * ELECTION_MS);
+  for (const id of ["a", "b", "c"]) t.match(conversation.raft(id), { leader: "a", term });
+});
