@@ -26,6 +26,7 @@ class Newcomer {
   promisedTo: string | null = null;
   readonly #scope = testScope();
   intent: FoundingIntent = { expect: 1, awaitsCluster: false };
+  discoveryMs = (_newcomers: number): number => 0;
 
   private constructor(bus: TestBus, letter: string) {
     this.bus = bus;
@@ -75,7 +76,7 @@ class Newcomer {
       memberId,
       promises,
       intent: () => this.intent,
-      discoveryMs: () => 0,
+      discoveryMs: this.discoveryMs,
       clock: systemClock,
       logger,
       scope: this.#scope,
@@ -137,6 +138,21 @@ t.test(
     t.match(await founded, { kind: "founder", voters: [a.memberId] });
   },
 );
+
+t.test("foundOrJoin(): the search for a cluster can end when enough newcomers have met", async (t) => {
+  const a = await Newcomer.open(t, "a", []);
+  const b = await Newcomer.open(t, "b", [a]);
+  await a.untilUp([b]);
+  const counts = new Set<number>();
+  a.discoveryMs = (newcomers) => {
+    counts.add(newcomers);
+    return newcomers < 3 ? Number.POSITIVE_INFINITY : 0;
+  };
+  const founded = a.found(1);
+  await Newcomer.open(t, "c", [a]);
+  t.match(await founded, { kind: "founder", voters: [a.memberId] });
+  t.same([...counts], [2, 3]);
+});
 
 t.test("foundOrJoin(): a node that one founder has named is not named by another", async (t) => {
   const b = await Newcomer.open(t, "b", []);

@@ -55,8 +55,8 @@ interface FoundingOptions extends Omit<Context, "random"> {
   readonly memberId: string;
   /** Remembers across restarts which founder this node has promised to join. */
   readonly promises: Pick<DataDirectory, "promisedTo" | "promiseTo">;
-  /** Returns how long to search for an existing cluster before founding one. The value may decrease over time. */
-  readonly discoveryMs: () => number;
+  /** Returns how long to search for an existing cluster before founding one. `newcomers` includes this node. The value may decrease. */
+  readonly discoveryMs: (newcomers: number) => number;
 }
 
 /**
@@ -122,7 +122,7 @@ class Founding {
     }
     // Wait for the discovery period to end, because there may be a cluster that this node has not found yet.
     const { clock, discoveryMs } = this.#options;
-    if (clock.nowMs() < this.#startedMs + discoveryMs()) return null;
+    if (clock.nowMs() < this.#startedMs + discoveryMs(newcomers.length)) return null;
     const founder = chooseFounder(newcomers);
     if (founder !== self) {
       this.#logOnce("info", "Waiting for another node to create the cluster.", { founder: founder?.nodeId });

@@ -45,6 +45,12 @@ const ORPHAN_MS = 15_000;
 
 /** How long a node searches for an existing cluster before it founds one alone. */
 const DISCOVERY_MS = 3_000;
+/**
+ * The same, once `SITE_SIZE` newcomers have found one another. That shows that their network works, and each of them has asked for a cluster,
+ * so it no longer matters if a query is lost. A member answers a query within this time (RFC 6762 6).
+ */
+const SHORT_DISCOVERY_MS = 1_000;
+const SITE_SIZE = 3;
 /** How long a node waits for a specific cluster, which may be restarting or briefly unreachable, before it founds its own. */
 const LONG_DISCOVERY_MS = 600_000;
 
@@ -284,10 +290,11 @@ export class NodeLifecycle {
     return { expect, awaitsCluster: hasHost && clock.nowMs() < this.#waitEndMs };
   }
 
-  get #discoveryMs(): number {
+  #discoveryMs(newcomers: number): number {
     const { hasSeeds, expect } = this.#options;
     if (this.#intent().awaitsCluster) return LONG_DISCOVERY_MS;
-    return hasSeeds && expect === 1 ? DISCOVERY_MS : 0;
+    if (!hasSeeds || expect > 1) return 0;
+    return newcomers < SITE_SIZE ? DISCOVERY_MS : SHORT_DISCOVERY_MS;
   }
 
   async #findCluster({ log, store }: Storage, attempt: Scope): Promise<void> {
@@ -300,7 +307,7 @@ export class NodeLifecycle {
       memberId: data.memberId,
       promises: data,
       intent: () => this.#intent(),
-      discoveryMs: () => this.#discoveryMs,
+      discoveryMs: (newcomers) => this.#discoveryMs(newcomers),
       scope: attempt,
     });
     if (found.kind === "retired") return this.#options.scope.spawn(this.#retired());
