@@ -42,7 +42,7 @@ function setUp(t: Test, inFlightMax = 8) {
   });
   const write = (names: string, timeoutMs = 10_000, bytes = 1): void => {
     for (const name of names)
-      batcher
+      void batcher
         .write(
           { kind: "kv", method: "put", request: Buffer.alloc(bytes, name) },
           new Deadline(clock, timeoutMs),
