@@ -96,8 +96,9 @@ testMembers("several waiting members all catch up while clients write at full sp
     }
   })();
   const following = (): number =>
-    (leader.status().peers ?? []).filter(({ member, match }) => learners.includes(member) && match >= lastIndex)
-      .length;
+    (leader.status().peers ?? []).filter(
+      ({ member, match }) => learners.includes(member) && match >= lastIndex,
+    ).length;
   for (const count of [1, 2, 3]) await members.until(`${count} follow the log`, () => following() >= count);
   isDone = true;
   await writing;
