@@ -55,11 +55,11 @@ export async function compareLoad<Target extends LoadTarget>(
   contenders: readonly Target[],
   comparison: Comparison<Target>,
 ): Promise<void> {
-  const { operation, remark = "", clients, atFollower } = comparison;
+  const { operation, remark = "", clients, rate, atFollower } = comparison;
   const measured = await measureRounds(contenders, comparison);
   const row = (unit: string, digits: number, figure: (figures: LoadFigures) => number | null): void =>
     compareMedians(`  ${unit}`, digits, measured, figure);
-  const load = clients === 1 ? "1 client" : `${clients} clients`;
+  const load = rate ? `${rate} a second at random times` : clients === 1 ? "1 client" : `${clients} clients`;
   console.log([operation, load, atFollower && "at a follower", remark].filter(Boolean).join(", "));
   row("per second", 0, ({ perSecond }) => perSecond);
   row("median ms", 2, ({ p50Ms }) => p50Ms);
@@ -71,8 +71,13 @@ export async function compareLoad<Target extends LoadTarget>(
     ({ askedCpuUsEach }) => askedCpuUsEach,
   );
   if (operation !== "read" && operation !== "range")
-    row("KiB to disk per request", 2, ({ diskBytesEach }) => diskBytesEach / KIB);
+    compare("  KiB to disk per request, mean", 2, measured.map(diskKibEach));
   row("KiB between members per request", 2, ({ wireBytesEach }) => wireBytesEach && wireBytesEach / KIB);
+}
+
+/** The mean, because a median would hide the rare rounds with a checkpoint or a snapshot. */
+function diskKibEach(rounds: readonly LoadFigures[]): number {
+  return rounds.reduce((sum, { diskBytesEach }) => sum + diskBytesEach, 0) / rounds.length / KIB;
 }
 
 /** Null if one of the figures is missing. */
@@ -95,17 +100,21 @@ export function compareMedians<Figures>(
   );
 }
 
-/** Prints a figure for each contender, and then the ratio of the first to each of the others. */
+/** Prints a figure for each contender. Each figure but the first is followed by the ratio of the first to it. */
 export function compare(what: string, digits: number, figures: readonly (number | null)[]): void {
-  const [ours, ...others] = figures;
-  const ratios = others.map((theirs) => (ours != null && theirs ? (ours / theirs).toFixed(2) : ""));
-  print(what, [...figures.map((figure) => figure?.toFixed(digits) ?? "-"), ...ratios]);
+  const [ours = null, ...others] = figures;
+  const cellOf = (figure: number | null): string => figure?.toFixed(digits) ?? "-";
+  const ratioTo = (theirs: number | null): string =>
+    ours !== null && theirs ? (ours / theirs).toFixed(2) : "";
+  print(what, [cellOf(ours), ...others.flatMap((theirs) => [cellOf(theirs), ratioTo(theirs)])]);
 }
 
 /** Prints the head of the columns that `compare` fills. */
 export function printHead(title: string, contenders: readonly { readonly name: string }[]): void {
-  const names = contenders.map(({ name }) => name);
-  print(title, [...names, ...names.slice(1).map((name) => `/ ${name}`)]);
+  print(
+    title,
+    contenders.flatMap(({ name }, nth) => (nth === 0 ? [name] : [name, "ratio"])),
+  );
 }
 
 export function print(what: string, cells: readonly string[]): void {

@@ -2,25 +2,35 @@ import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { type Box, Shop } from "../system/kubernetes/shop.ts";
+import type { Box, Shop } from "../system/kubernetes/shop.ts";
+import { compareMedians, printHead } from "./compare.ts";
+import { DATASTORES, onDatastores } from "./datastores.ts";
 
 /**
  * `npm run bench -- kubernetes`: the cost of three boxes with Kubernetes and no pods, by process. The root program is left out, because
  * under systemd it exits when it is idle. The boxes share their programs' pages here, so anonymous and file-backed memory are shown
- * separately. `--addons none` shows what the default add-ons cost the other programs.
+ * separately. `--addons none` shows what the default add-ons cost the other programs. `--etcd` then measures the same Kubernetes on etcd.
  */
 const { values } = parseArgs({
   options: {
     settle: { type: "string", default: "180" },
     seconds: { type: "string", default: "600" },
     addons: { type: "string" },
+    etcd: { type: "boolean" },
   },
 });
+const flags = ["--site-address", "10.77.0.50/24", ...(values.addons ? ["--addons", values.addons] : [])];
+const COLUMNS = [
+  { title: "MB anonymous", digits: 0 },
+  { title: "MB of files", digits: 0 },
+  { title: "% of a core", digits: 2 },
+  { title: "MB to disk a day", digits: 0 },
+];
 const DAY_SECONDS = 86_400;
 /** USER_HZ. */
 const TICKS_A_SECOND = 100;
 const PROGRAM =
-  /^(?:\S*\/)?(kube[\w-]+|containerd|coredns) | (agent) --kubernetes|^bash \S*\/(fence)\.sh $|\/(addons)\.mjs /;
+  /^(?:\S*\/)?(kube[\w-]+|containerd|coredns|etcd) | (agent) --kubernetes|^bash \S*\/(fence)\.sh $|\/(addons)\.mjs /;
 
 interface Usage {
   readonly anonymousMb: number;
@@ -30,27 +40,35 @@ interface Usage {
   readonly writtenMb: number;
 }
 
-const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
-try {
-  const startMs = performance.now();
-  for (const box of shop.boxes)
-    box.boot("--site-address", "10.77.0.50/24", ...(values.addons ? ["--addons", values.addons] : []));
-  await shop.boxes[0]?.untilHealthy(3);
-  console.log(
-    `From the first boot to three ready nodes: ${((performance.now() - startMs) / 1_000).toFixed(1)} s`,
-  );
-  await delay(1_000 * Number(values.settle));
-  await measure(Number(values.seconds));
-} finally {
-  await shop.close();
+const idle = await onDatastores(
+  values.etcd ? DATASTORES : DATASTORES.slice(0, 1),
+  flags,
+  async (shop, { name, program }) => {
+    await delay(1_000 * Number(values.settle));
+    console.log(`\nKubernetes on ${name}`);
+    const boxes = await measure(shop, Number(values.seconds));
+    return boxes.map((figures) => figures.get(program) ?? []);
+  },
+);
+
+if (values.etcd) {
+  console.log();
+  printHead("The datastore's process, median of the three boxes", DATASTORES);
+  for (const [nth, { title, digits }] of COLUMNS.entries())
+    compareMedians(`  ${title}`, digits, idle, (figures) => figures[nth] ?? null);
 }
 
-async function measure(seconds: number): Promise<void> {
+/** Prints a table for each box. Resolves with the `COLUMNS` of each program on each box. */
+async function measure(
+  shop: Shop,
+  seconds: number,
+): Promise<readonly ReadonlyMap<string, readonly number[]>[]> {
   const entries = async (): Promise<number> => (await shop.boxes[0]?.status())?.raft.commitIndex ?? 0;
   const entriesBefore = await entries();
   const before = shop.boxes.map(usageOf);
   await delay(1_000 * seconds);
   const after = shop.boxes.map(usageOf);
+  const boxes: ReadonlyMap<string, readonly number[]>[] = [];
   for (const [nth, box] of shop.boxes.entries()) {
     const rows = [...(after[nth] ?? [])].map(([name, now]) => {
       const { cpuSeconds = 0, writtenMb = 0 } = before[nth]?.get(name) ?? {};
@@ -60,21 +78,26 @@ async function measure(seconds: number): Promise<void> {
         figures: [now.anonymousMb, now.fileMb, cpu, ((now.writtenMb - writtenMb) * DAY_SECONDS) / seconds],
       };
     });
-    const sums = [0, 1, 2, 3].map((column) =>
+    boxes.push(new Map(rows.map(({ name, figures }) => [name, figures])));
+    const sums = COLUMNS.map((_, column) =>
       rows.reduce((sum, { figures }) => sum + (figures[column] ?? 0), 0),
     );
     console.log(
-      `\n${rowOf(`${box.name}, ${(await box.status()).raft.role}`, ["MB anonymous", "MB of files", "% of a core", "MB to disk a day"])}`,
+      `\n${rowOf(
+        `${box.name}, ${(await box.status()).raft.role}`,
+        COLUMNS.map(({ title }) => title),
+      )}`,
     );
     for (const { name, figures } of [...rows, { name: "all", figures: sums }])
       console.log(
         rowOf(
           name,
-          figures.map((figure, column) => figure.toFixed(column === 2 ? 2 : 0)),
+          figures.map((figure, column) => figure.toFixed(COLUMNS[column]?.digits)),
         ),
       );
   }
   console.log(`\nCluster writes per second: ${(((await entries()) - entriesBefore) / seconds).toFixed(2)}`);
+  return boxes;
 }
 
 function rowOf(name: string, cells: readonly string[]): string {

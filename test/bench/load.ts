@@ -8,13 +8,13 @@ import { cpuMsOf } from "./process-memory.ts";
 
 const run = promisify(execFile);
 
-const LIGHT_CLIENT = join(import.meta.dirname, "light-client");
-const LIGHT_SOURCE = projectPath("test/bench/light-client.c");
 const COUNT_MAX = 5_000_000;
 
 /** Each client sends its next request when the previous one is answered, until `seconds` or `count` is reached. */
 export interface Load {
   readonly clients: number;
+  /** If set, this many requests a second arrive at random times instead, and `clients` only limits how many are in flight. */
+  readonly rate?: number;
   readonly seconds: number;
   readonly count?: number;
 }
@@ -38,15 +38,12 @@ export async function measureLoad(
   contender: LoadTarget,
   asked: { readonly pid: number },
   [port, ...request]: LightRequest,
-  { clients, seconds, count: countMax = COUNT_MAX }: Load,
+  { clients, rate = 0, seconds, count: countMax = COUNT_MAX }: Load,
 ): Promise<LoadFigures> {
-  if (!existsSync(LIGHT_CLIENT))
-    await run("cc", ["-O2", "-o", LIGHT_CLIENT, LIGHT_SOURCE]).catch((cause: unknown) => {
-      throw new Error("The benchmark needs a C compiler: apt-get install gcc libc6-dev", { cause });
-    });
+  const client = await compile("light-client", "-lm");
   const wireBefore = await wireBytesOf(contender);
   const [before, askedBeforeMs] = [usageOf(contender), cpuMsOf(asked.pid)];
-  const { stdout } = await run(LIGHT_CLIENT, [port, clients, seconds, countMax, ...request].map(String));
+  const { stdout } = await run(client, [port, clients, rate, seconds, countMax, ...request].map(String));
   const [{ cpuMs, diskBytes }, askedMs] = [usageOf(contender, before), cpuMsOf(asked.pid) - askedBeforeMs];
   const wireAfter = await wireBytesOf(contender);
   const { count, perSecond, p50Ms, p99Ms } = JSON.parse(stdout);
@@ -57,6 +54,18 @@ export async function measureLoad(
     diskBytesEach: diskBytes / count,
     wireBytesEach: wireBefore === null || wireAfter === null ? null : (wireAfter - wireBefore) / count,
   };
+}
+
+/** Compiles `NAME.c` of this folder, unless that is already done. Resolves with the path of the program. */
+export async function compile(name: string, library: string): Promise<string> {
+  const program = join(import.meta.dirname, name);
+  if (!existsSync(program))
+    await run("cc", ["-O2", "-o", program, projectPath(`test/bench/${name}.c`), library]).catch(
+      (cause: unknown) => {
+        throw new Error(`Cannot compile ${name}.c. Run test/install-programs as root.`, { cause });
+      },
+    );
+  return program;
 }
 
 interface Usage {
@@ -78,8 +87,9 @@ export function diskBytesOf({ members }: { readonly members: readonly { readonly
   }, 0);
 }
 
-/** The total bytes sent over the open connections between members. Null if `ss` is not installed. */
+/** The total bytes sent over the open connections between members. Null without such ports, or if `ss` is not installed. */
 export async function wireBytesOf({ peerPorts }: LoadTarget): Promise<number | null> {
+  if (peerPorts.length === 0) return null;
   const filter = peerPorts
     .flatMap((port) => ["or", "sport", "=", `:${port}`, "or", "dport", "=", `:${port}`])
     .slice(1);

@@ -17,7 +17,7 @@ const AS_SERVICE = { MALLOC_ARENA_MAX: "1", NODE_OPTIONS: "--max-semi-space-size
 
 const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
   stores: {
-    about: "writes, reads and failover, against etcd and optionally beside another build",
+    about: "writes, reads and failover, against etcd, dqlite or another build",
     script: "stores.js",
     env: AS_SERVICE,
   },
@@ -35,7 +35,15 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
   mqtt: { about: "1,000 MQTT devices, against Mosquitto", script: "mqtt.js", env: AS_SERVICE },
   collector: { about: "10,000 sites that send data to head office", script: "collector.js" },
   etcd: { about: "the etcd API against etcd", script: "etcd-api.js", env: AS_SERVICE },
-  kubernetes: { about: "the cost of three idle boxes with Kubernetes", script: "kubernetes.js" },
+  kubernetes: {
+    about: "the cost of three idle boxes with Kubernetes, optionally against etcd",
+    script: "kubernetes.js",
+  },
+  pods: { about: "how fast Kubernetes creates objects and starts pods, against etcd", script: "pods.js" },
+  "power-on": {
+    about: "the time from power-on to the first sale and the first ready pod",
+    script: "power-on.js",
+  },
   images: { about: "the time until an image is on three boxes, against curl and ctr", script: "images.js" },
   failover: {
     about: "the time until pods are ready elsewhere after a power cut",

@@ -5,6 +5,8 @@ import { delimiter, resolve } from "node:path";
 export const [CONDA_BIN, OLDER_CONDA_BIN] = ["/opt/trivet-test/current/bin", "/opt/trivet-test/older/bin"];
 /** Where it puts containerd 2. */
 export const UNSTABLE_BIN = "/opt/trivet-test/unstable/usr/bin";
+/** Where it puts etcd 3.5, which answers the progress requests that an API server's cache relies on. */
+export const NEWER_ETCD = "/opt/trivet-test/etcd/usr/bin/etcd";
 /** Where it puts the npm packages that are too large to be dependencies of the project. */
 export const NPM_PACKAGES = "/opt/trivet-test/node_modules";
 

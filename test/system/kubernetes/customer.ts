@@ -1,7 +1,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { request } from "node:http";
-import { connect } from "node:net";
+import { connect, type Socket } from "node:net";
 import { text } from "node:stream/consumers";
 import { type ConnectionOptions, connect as connectTls } from "node:tls";
 import type { VirtualHost } from "../network/virtual-network.ts";
@@ -42,10 +42,9 @@ export class Customer {
   async ask(url: string, { body, tls, timeoutMs = 1_000, ...more }: Asking = {}): Promise<string> {
     const { hostname, port, pathname, search, protocol } = new URL(url);
     const host = `${hostname}:${port || (protocol === "https:" ? 443 : 80)}`;
-    const socket = connect(this.#socketPath);
+    const socket = await this.connect(host);
     const timer = setTimeout(() => socket.destroy(new Error(`${url}: no answer in time`)), timeoutMs);
     try {
-      await new Promise((resolve, reject) => socket.on("error", reject).write(host.padEnd(24), resolve));
       const createConnection = () =>
         protocol === "https:" ? connectTls({ ...tls, socket, host: hostname }) : socket;
       const asked = request({ ...more, path: pathname + search, createConnection });
@@ -57,6 +56,13 @@ export class Customer {
       clearTimeout(timer);
       socket.destroy();
     }
+  }
+
+  /** Opens a TCP connection to `HOST:PORT`, from the shop's network. */
+  async connect(host: string): Promise<Socket> {
+    const socket = connect(this.#socketPath);
+    await new Promise((resolve, reject) => socket.on("error", reject).write(host.padEnd(24), resolve));
+    return socket;
   }
 
   close(): void {

@@ -132,6 +132,11 @@ export class Box {
     return basename(this.#host.namespace);
   }
 
+  /** The path on this machine of a file or socket in the running box. */
+  pathOf(path: string): string {
+    return `/proc/${this.#init}/root${path}`;
+  }
+
   /** Boots the box. A failed agent is restarted, as under systemd. `flags` override the defaults. */
   boot(...flags: readonly string[]): void {
     if (!this.#isCutOff) this.#network.setCable(this.#nth, "up");
