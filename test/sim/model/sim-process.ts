@@ -221,7 +221,11 @@ export class SimProcess {
       clusterId: CLUSTER_ID,
       memberId: data.memberId,
       epoch: this.#start,
-      timing: { ...TIMING, idleHeartbeatMs: Math.round(env.streamOf("rest").magnitude(300, 3_000)) },
+      timing: {
+        ...TIMING,
+        firstElectionMs: TIMING.heartbeatMs,
+        idleHeartbeatMs: Math.round(env.streamOf("rest").magnitude(300, 3_000)),
+      },
       raftLimits: env.mix.raftLimits,
       isFounder,
       logRetainBytes: env.mix.logRetainBytes,

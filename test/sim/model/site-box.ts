@@ -31,7 +31,13 @@ import { SimTransport } from "./sim-transport.ts";
 import { SiteDirectory, SiteDisk } from "./site-directory.ts";
 import type { World } from "./world.ts";
 
-const TIMING = { heartbeatMs: 150, electionMs: 900, electionMaxMs: 10_000, idleHeartbeatMs: 1_000 };
+const TIMING = {
+  heartbeatMs: 150,
+  electionMs: 900,
+  electionMaxMs: 10_000,
+  idleHeartbeatMs: 1_000,
+  firstElectionMs: 150,
+};
 /** How often a box polls the presence of the others. */
 const HEAR_MS = 200;
 /** How long a broker keeps the presence of a box that hangs or has lost power. */
