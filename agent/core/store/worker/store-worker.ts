@@ -319,9 +319,10 @@ async function doFileJob(wasm: SqliteWasm, job: FileJob): Promise<FileJobResults
 }
 
 async function main(port: MessagePort, options: WorkerOptions | FileJob): Promise<void> {
-  // Let V8 optimize only the few SQLite functions that a long query spends its time in. With the default budget, a thousandth of this one,
-  // the optimizing compiler would use 30 MB and gain no more speed. The flag must be set before SQLite is compiled.
-  setFlagsFromString("--wasm-tiering-budget=2000000000");
+  // Turn off V8's optimizing compiler before SQLite is compiled. Even if it optimizes only the hottest functions, it uses 25 MB, and speeds
+  // up only long queries, by a fifth. `--liftoff-only` would not work, because without SSE4.1 the baseline compiler cannot compile every
+  // function.
+  setFlagsFromString("--no-wasm-tier-up --no-wasm-dynamic-tiering");
   if (options.kind !== "serve") {
     const wasm = await loadSqliteWasm();
     port.postMessage(await doFileJob(wasm, options));
