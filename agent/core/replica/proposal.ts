@@ -1,4 +1,4 @@
-import { struct, uint } from "../../platform/codec.ts";
+import { list, optional, struct, uint } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { UNSTAMPED_COMMAND, type UnstampedCommand } from "../store/command.ts";
 import { checkKvRequest, KvError, type KvMethod, keyToString } from "../store/data/kv.ts";
@@ -11,6 +11,7 @@ import type { BatchCommand, KvWrite, SqlWrite, StreamWrite, Write } from "../sto
 import { checkRequest, collectTraits } from "../store/sql/request-check.ts";
 import type { SqlCheck } from "../store/sql/sql-check.ts";
 import type { WriteTraits } from "../store/sql/write-traits.ts";
+import type { Deadline } from "./deadline.ts";
 
 /** This node's memory limit for SQL. The node announces it, so that no leader accepts a write that needs more. */
 export const SQL_MEMORY_BYTES = QUERY_MEMORY_MAX;
@@ -30,7 +31,10 @@ type SingleCommand = Exclude<UnstampedCommand, { readonly kind: "batch" }>;
  */
 export type Proposal = BatchedWrite | SingleCommand;
 
-export type Batch<Each extends BatchedWrite = BatchedWrite> = UnstampedCommand<BatchCommand<Each>>;
+export type Batch<Each extends BatchedWrite = BatchedWrite> = UnstampedCommand<BatchCommand<Each>> & {
+  /** The time until which each write may enter the log. Without them, the writes have the batch's deadline. */
+  readonly deadlines?: readonly Deadline[] | undefined;
+};
 
 /** What a node asks the leader to append as one entry. The leader adds the timestamp and the random seed. */
 export type Submission = Batch | SingleCommand;
@@ -67,13 +71,19 @@ export function mayChangeSchema(proposal: Proposal): boolean {
 }
 
 /** The request with which a follower forwards a command. Only the leader of `term` may accept it. */
-export const PROPOSE_REQUEST = struct<{ readonly term: number; readonly proposal: UnstampedCommand }>({
+export const PROPOSE_REQUEST = struct<{
+  readonly term: number;
+  readonly proposal: UnstampedCommand;
+  /** The time that is left until each of `Batch.deadlines`. */
+  readonly timeoutsMs?: readonly number[] | undefined;
+}>({
   term: uint,
   proposal: UNSTAMPED_COMMAND,
+  timeoutsMs: optional(list(uint)),
 });
 
 /** Validates a forwarded command like `checkProposal`. An invalid write in a batch is only marked, so that the others can be applied. */
-export function checkSubmission(command: UnstampedCommand): Submission {
+export function checkSubmission(command: UnstampedCommand, deadlines: Batch["deadlines"]): Submission {
   if (command.kind !== "batch") return checkProposal(command);
   if (command.writes.some(({ kind }) => kind !== command.of))
     throw new TrivetError("malformed-message", "Malformed message: a batch has writes of several kinds.");
@@ -85,7 +95,7 @@ export function checkSubmission(command: UnstampedCommand): Submission {
       return { traits: [], invalid: error, ...write } as BatchedWrite;
     }
   };
-  return { ...command, writes: command.writes.map(check) };
+  return { deadlines, ...command, writes: command.writes.map(check) };
 }
 
 /** Throws if the request is invalid. This keeps invalid requests out of the log, where every node would have to process them. */

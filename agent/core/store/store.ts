@@ -50,9 +50,9 @@ export interface DryRunOptions extends StoreQueryOptions {
 }
 
 export interface DryRunResult {
-  /** The number of writes, counted from the start of the batch, that passed the dry run and may enter the log. */
+  /** The number of writes, counted from the start of the first batch, that passed the dry run and may enter the log. */
   readonly passed: number;
-  /** The error of the first write that failed the dry run, or null. A batch can also end early without an error (see `Store.dryRun`). */
+  /** The error of the first write that failed the dry run, or null. A run can also end early without an error (see `Store.dryRun`). */
   readonly error: unknown;
 }
 
@@ -114,14 +114,14 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore {
    */
   query(query: Query, options: StoreQueryOptions): Promise<QueryResponse>;
   /**
-   * Runs a batch of at least one write against the applied state, as `apply` would, and rolls it back. A write that causes an SQL error
-   * still passes, because that error is a normal result. The batch ends early after a slow or large write, so that a write never fails
+   * Runs batches, with at least one write in all, against the applied state as `apply` would, and rolls them back. A write that causes an
+   * SQL error still passes, because that error is a normal result. The run ends early after a slow or large write, so that a write never fails
    * because earlier ones used up a limit. Never rejects.
    *
    * The result's `error` is `too-expensive` if the write runs too long or writes more than `bytesMax`, `query-failed` if it needs too
    * much memory, `disk-full` if it violates `mayGrow`, `store-busy` if it could not start in time, or the error that stopped the store.
    */
-  dryRun(batch: BatchCommand<SqlWrite>, options: DryRunOptions): Promise<DryRunResult>;
+  dryRun(batches: readonly BatchCommand<SqlWrite>[], options: DryRunOptions): Promise<DryRunResult>;
   /** True if a command with `session` would be skipped at `timeMs`, because it is a retry or the session expired. Rejects like `query`. */
   hasResponse(session: SessionGuard, timeMs: number, options: StoreQueryOptions): Promise<boolean>;
   /**

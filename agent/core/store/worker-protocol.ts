@@ -62,9 +62,9 @@ export function callFailed(method: Method, reason: string): TrivetError {
 
 /** See `Store.dryRun`. */
 export interface DryRun {
-  readonly batch: BatchCommand<SqlWrite>;
+  readonly batches: readonly BatchCommand<SqlWrite>[];
   readonly limit: DryRunLimit;
-  /** Holds the position in the batch of the last write that the worker started. It is shared memory, so it outlives the worker. */
+  /** Holds the number of writes before the last one that the worker started. It is shared memory, so it outlives the worker. */
   readonly started: Int32Array;
 }
 

@@ -2,10 +2,10 @@ import { t } from "tap";
 import { Deadline } from "../../../agent/core/replica/deadline.ts";
 import { COMMAND } from "../../../agent/core/store/command.ts";
 import { PUT_REQUEST } from "../../../agent/core/store/data/kv-messages.ts";
-import type { CommandResult } from "../../../agent/core/store/data/types.ts";
+import type { CommandResult, SessionGuard } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { DEADLINE_MS } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { sqlWrite, statement } from "../../unit/store/store-node.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
@@ -36,6 +36,16 @@ async function takeRows(): Promise<unknown> {
   const [result] = await runQuery(trio.get(2).sql, [statement("SELECT a FROM t ORDER BY rowid")], options);
   await run(leader, "DELETE FROM t");
   return result?.kind === "rows" ? result.values.flat() : result;
+}
+
+/** Returns the session with which a node has forwarded the newest entry. */
+function lastSession(): SessionGuard {
+  const { raft } = leader.replica;
+  const [entry] = raft.entries(raft.lastIndex, raft.lastIndex, 1);
+  const command = entry?.kind === "command" ? COMMAND.decode(entry.command) : null;
+  if (command?.kind !== "batch" || command.session === null)
+    throw new Error("the newest entry was not forwarded");
+  return command.session;
 }
 
 await run(follower, "CREATE TABLE t (a CHECK (a >= 0))");
@@ -138,10 +148,7 @@ t.test(
   async (t) => {
     for (const ahead of [1, 100]) {
       await run(follower, insert(1));
-      const { raft } = leader.replica;
-      const [entry] = raft.entries(raft.lastIndex, raft.lastIndex, 1);
-      const command = entry?.kind === "command" ? COMMAND.decode(entry.command) : null;
-      const { id = 0, sequence = 0 } = (command?.kind === "batch" && command.session) || {};
+      const { id, sequence } = lastSession();
       await leader.sql.execute([statement(insert(2))], {
         ...OPTIONS,
         session: { id, sequence: sequence + ahead },
@@ -151,3 +158,50 @@ t.test(
     }
   },
 );
+
+t.test("a short deadline at a follower does not cost the other writes their large results", async (t) => {
+  leader.replica.pauseStoring();
+  const [hasty, patient] = [
+    run(follower, insert(1), 300),
+    run(follower, `${insert(2)} RETURNING zeroblob(5000)`),
+  ];
+  t.equal(await hasty, "timeout");
+  leader.replica.resumeStoring();
+  t.equal(await patient, "rows");
+  await takeRows();
+});
+
+t.test(
+  "a write does not enter the log after its deadline, although the rest of its batch does",
+  async (t) => {
+    for (const node of [leader, follower]) {
+      leader.replica.pauseStoring();
+      // Writes that need a dry run wait outside the log until this one is applied.
+      const first = run(leader, insert(1));
+      await until(
+        "it is in the log",
+        DEADLINE_MS,
+        async () => leader.replica.proposer.hasPendingProposals || null,
+      );
+      const [hasty, patient] = [
+        run(node, "INSERT INTO t SELECT 2", 300),
+        run(node, "INSERT INTO t SELECT 3"),
+      ];
+      t.equal(await hasty, node === leader ? "store-busy" : "timeout");
+      // Let the deadline pass on the leader too, which received the write slightly later.
+      await run(leader, "INSERT INTO t SELECT 4", 300);
+      leader.replica.resumeStoring();
+      t.strictSame(await Promise.all([first, patient]), ["changed", "changed"]);
+      t.strictSame(await takeRows(), [1, 3]);
+    }
+  },
+);
+
+t.test("a client that names a node's session and its last sequence gets an error", async (t) => {
+  await run(follower, insert(1));
+  const session = lastSession();
+  await t.rejects(leader.sql.execute([statement(insert(2))], { ...OPTIONS, session }), {
+    code: "session-stale",
+  });
+  t.strictSame(await takeRows(), [1]);
+});

@@ -8,8 +8,13 @@ export class DryRunWatch {
   readonly #tested = new Map<string, { readonly after: string; readonly passed: number }>();
   #lastApplied = "";
 
-  passed(batch: BatchCommand, passed: number): void {
-    this.#tested.set(idOf(batch), { after: this.#lastApplied, passed });
+  /** `count` is the number of writes that passed, in all batches together. */
+  passed(batches: readonly BatchCommand[], count: number): void {
+    let [after, left] = [this.#lastApplied, count];
+    for (const batch of batches) {
+      this.#tested.set(idOf(batch), { after, passed: Math.max(0, left) });
+      [after, left] = [idOf(batch), left - batch.writes.length];
+    }
   }
 
   applied({ index, command }: StoreEntry): void {

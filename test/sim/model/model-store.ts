@@ -152,14 +152,14 @@ export class ModelStore implements Store {
     return this.#work.do("read", read, timeoutMs);
   }
 
-  /** The seed decides where a batch ends early, and where it fails. */
-  dryRun(batch: BatchCommand<SqlWrite>, { timeoutMs }: DryRunOptions): Promise<DryRunResult> {
+  /** The seeds decide where the run ends early, and where it fails. */
+  dryRun(batches: readonly BatchCommand<SqlWrite>[], { timeoutMs }: DryRunOptions): Promise<DryRunResult> {
     const dryRun = (): DryRunResult => {
-      const { writes, seed } = batch;
-      const end = writes.findIndex((_, nth) => (seed[nth] ?? 0) < (nth > 0 ? 64 : 4));
-      const passed = end < 0 ? writes.length : end;
-      this.#dryRuns.passed(batch, passed);
-      const fails = end >= 0 && (seed[end] ?? 0) < 16;
+      const draws = batches.flatMap(({ writes, seed }) => writes.map((_, nth) => seed[nth] ?? 0));
+      const end = draws.findIndex((draw, nth) => draw < (nth > 0 ? 64 : 4));
+      const passed = end < 0 ? draws.length : end;
+      this.#dryRuns.passed(batches, passed);
+      const fails = (draws[end] ?? 255) < 16;
       return {
         passed,
         error: fails ? new TrivetError("store-busy", "The model has failed a dry run.") : null,

@@ -32,10 +32,17 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 100,
   },
   {
-    name: "put the writes of a batch in doubt into a new batch",
-    file: "core/replica/client/leader-client.ts",
-    find: "this.call(later, { ...request, extend: undefined }, true)",
-    replace: "Promise.reject(noLeader())",
+    name: "report a write in a batch that is under way as not applied",
+    file: "core/replica/client/write-batcher.ts",
+    find: "progress.mayBeApplied ? writeTimeout : notStarted",
+    replace: "notStarted",
+    seeds: 300,
+  },
+  {
+    name: "append a write after its deadline, although it was reported as not applied",
+    file: "core/replica/member/proposer.ts",
+    find: "each ?? (isLate(nth) ? timedOut(null) : null)",
+    replace: "each",
     seeds: 300,
   },
   {
@@ -79,9 +86,9 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "forget the session of a write that is sent to the leader",
     file: "core/replica/client/leader-client.ts",
-    find: "PROPOSE_REQUEST.encode({ term: leader.term, proposal })",
+    find: "PROPOSE_REQUEST.encode({ term: leader.term, proposal, timeoutsMs })",
     replace:
-      'PROPOSE_REQUEST.encode({ term: leader.term, proposal: proposal.of === "sql" ? { ...proposal, writes: proposal.writes.map((write) => ({ ...write, session: null })) } : proposal })',
+      'PROPOSE_REQUEST.encode({ term: leader.term, proposal: proposal.of === "sql" ? { ...proposal, writes: proposal.writes.map((write) => ({ ...write, session: null })) } : proposal, timeoutsMs })',
     seeds: 30,
   },
   {

@@ -114,7 +114,7 @@ t.test("format 1: the order of the key space's methods", async (t) => {
   );
 });
 pin("proposals", PROPOSE_REQUEST, [
-  { term: 2, proposal: { kind: "batch", session, of: "sql", writes: [sql] } },
+  { term: 2, proposal: { kind: "batch", session, of: "sql", writes: [sql] }, timeoutsMs: [5] },
 ]);
 pin("results", APPLIED, [
   {

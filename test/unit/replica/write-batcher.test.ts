@@ -2,7 +2,7 @@ import { setImmediate as turn } from "node:timers/promises";
 import t, { type Test } from "tap";
 import { BATCH_WEIGHT_MAX, WriteBatcher } from "../../../agent/core/replica/client/write-batcher.ts";
 import { Deadline } from "../../../agent/core/replica/deadline.ts";
-import type { Applied } from "../../../agent/core/replica/member/proposals.ts";
+import type { Applied, Progress } from "../../../agent/core/replica/member/proposals.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
@@ -12,7 +12,7 @@ import { scopeFor } from "../../harness/test-scope.ts";
 interface Sent {
   readonly names: string;
   readonly deadline: Deadline;
-  readonly extend: () => Deadline;
+  readonly progress: Progress;
   /** Answers that the first `count` writes were applied. */
   readonly apply: (count?: number, refusals?: Applied["refusals"]) => void;
   readonly fail: (error: TrivetError) => void;
@@ -30,14 +30,14 @@ function setUp(t: Test, inFlightMax = 8) {
     of: "kv",
     inFlightMax,
     notStarted: () => BUSY,
-    propose: ({ writes }, deadline, extend) =>
+    propose: ({ writes }, deadline, progress) =>
       new Promise((resolve, fail) => {
         const letters = writes.map((write) => (write.kind === "kv" ? (write.request[0] ?? 0) : 0));
         const apply: Sent["apply"] = (count = writes.length, refusals = undefined) => {
           const results = letters.slice(0, count).map((id) => [{ kind: "session", id }] as const);
           resolve({ position: { index: 1, term: 1 }, result: [{ kind: "batch", results }], refusals });
         };
-        sent.push({ names: String.fromCharCode(...letters), deadline, extend, apply, fail });
+        sent.push({ names: String.fromCharCode(...letters), deadline, progress, apply, fail });
       }),
   });
   const write = (names: string, timeoutMs = 10_000, bytes = 1): void => {
@@ -143,32 +143,19 @@ t.test("the writes that the leader has neither applied nor refused are sent agai
 });
 
 t.test(
-  "when the earliest deadline passes before the batch is in the log, only that write fails",
-  async (t) => {
-    const { sent, ends, write, after } = setUp(t);
-    write("a");
-    write("b", 100);
-    await after(100);
-    t.equal(sent[0]?.deadline.atMs, 100);
-    sent[0]?.fail(BUSY);
-    t.equal(await after(0), "ab a");
-    t.strictSame(ends, { b: "store-busy" });
-  },
-);
-
-t.test(
-  "while a batch is in doubt, each write waits until its own deadline, and none is sent again",
+  "each write of a batch fails at its own deadline, and learns whether it may have been applied",
   async (t) => {
     const { sent, ends, write, after } = setUp(t);
     write("a", 100);
-    write("b", 200);
-    write("c", 300);
+    write("b", 300);
+    write("c", 200);
     await after(100);
-    t.equal(sent[0]?.extend().atMs, 300);
-    await after(150);
-    t.strictSame(ends, { a: "timeout", b: "timeout" });
-    sent[0]?.fail(new TrivetError("outcome-unknown", "In doubt."));
+    t.equal(sent[0]?.deadline.atMs, 300);
+    t.strictSame(ends, { a: "store-busy" });
+    Object.assign(sent[0]?.progress ?? {}, { mayBeApplied: true });
+    await after(100);
+    sent[0]?.apply();
     t.equal(await after(0), "abc");
-    t.equal(ends["c"], "outcome-unknown");
+    t.strictSame(ends, { a: "store-busy", b: "b", c: "timeout" });
   },
 );

@@ -43,7 +43,7 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
   const proposal = { kind: "objects", session: null, writes: [write] } as const;
   // Do not forward the proposal or let it outlive this term. In another leader's log, it could follow a write that this node has not seen.
   const deadline = new Deadline(clock, TIMEOUT_MS);
-  await deadline.race(replica.proposer.propose(proposal, deadline, term), writeTimeout);
+  await deadline.race(replica.proposer.propose(proposal, deadline, { term }), writeTimeout);
 }
 
 /** True if the object is a valid request to dissolve the cluster (see `END_KEY`). `log` must contain the entry that wrote the object. */

@@ -2,14 +2,14 @@ import type { Context } from "../../../platform/async/context.ts";
 import { Semaphore } from "../../../platform/async/semaphore.ts";
 import { Budget } from "../../../platform/budget.ts";
 import type { Timer } from "../../../platform/clock.ts";
-import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import { isTrivetError, type TrivetError } from "../../../platform/trivet-error.ts";
 import type { RequestOptions } from "../../bus/requests/request-client.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { CommandResult, SessionGuard } from "../../store/data/types.ts";
 import type { Deadline } from "../deadline.ts";
 import type { Leader } from "../member/leadership.ts";
 import { timedOut } from "../member/proposal-queue.ts";
-import { APPLIED, type Applied } from "../member/proposals.ts";
+import { APPLIED, type Applied, type Progress } from "../member/proposals.ts";
 import type { Proposer } from "../member/proposer.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
@@ -29,6 +29,7 @@ import {
   noLeader,
   overloaded,
   readTimeout,
+  sessionMisused,
   throwIfForgotten,
   throwIfRefused,
   toSqlError,
@@ -82,19 +83,16 @@ interface Forward {
 
 type Timeouts = Pick<RequestOptions, "timeoutMs" | "silenceMs">;
 
-/** See `LeaderClient.propose`. */
-type Extend = () => Deadline;
-
 interface LeaderRequest<T> {
   /** A write must have a session, so that it applies at most once if it is resent. A read is always safe to resend. */
   readonly isWrite: boolean;
   /** Runs the request locally. Null on a node that never leads. */
-  readonly local: ((deadline: Deadline) => Promise<T>) | null;
+  readonly local: (() => Promise<T>) | null;
   /** Sends the request to a remote leader. See `SILENCE_MS_MIN` for the timeouts. */
   readonly remote: (leader: Leader, timeouts: Timeouts) => Promise<T>;
   /** Throws if the response says that the cluster no longer has the write's session or result. An earlier attempt may have been applied. */
   readonly check?: (response: T) => void;
-  readonly extend?: Extend | undefined;
+  readonly progress?: Progress | undefined;
 }
 
 /** This node's view of the current leader and term. On a member, `Leadership` implements it. */
@@ -144,38 +142,33 @@ export class LeaderClient {
         ? await this.#batchers[proposal.kind].write(proposal, deadline)
         : (await this.propose(proposal, deadline)).result;
       throwIfRefused(result);
+      if (result[0]?.kind === "batch") throw sessionMisused();
       return result;
     } catch (error) {
       throw "session" in proposal && proposal.session !== null ? withAttemptWarning(error) : error;
     }
   }
 
-  /**
-   * Replicates a command and applies it at most once. Rejects like `SqlService.execute`. Before it gives up on a command whose outcome is
-   * unknown, it calls `extend`, at most once. If that returns a later deadline, it keeps trying to learn the outcome until then.
-   */
-  async propose(proposal: Submission, deadline: Deadline, extend?: Extend): Promise<Applied> {
+  /** Replicates a command and applies it at most once, and keeps `progress` up to date. Rejects like `SqlService.execute`. */
+  async propose(proposal: Submission, deadline: Deadline, progress?: Progress): Promise<Applied> {
     if (!("session" in proposal) || isBarrier(proposal)) return this.#propose(proposal, deadline, false);
-    if (proposal.session !== null) return this.#propose(proposal, deadline, true, extend);
+    if (proposal.session !== null) return this.#propose(proposal, deadline, true, progress);
     // Wait for the election first. If this node wins, the write needs no session, which saves the log entry that would open one.
     if (this.#options.leaders.current === null) await this.#waiting.run(() => this.#waitElection(deadline));
-    const done = await this.#proposeLocally(proposal, deadline, extend);
+    const done = await this.#proposeLocally(proposal, deadline, progress);
     if (done !== null) return done;
     return this.#waiting.run(() =>
-      this.#withPermit(deadline, () => this.#proposeInOwnSession(proposal, deadline, extend)),
+      this.#withPermit(deadline, () => this.#proposeInOwnSession(proposal, deadline, progress)),
     );
   }
 
-  /**
-   * Sends a request to the leader, and retries it safely until the deadline. An error's code says whether the outcome is unknown.
-   * `wasSent` is true if an earlier call has sent this write and got no response.
-   */
-  async call<T>(deadline: Deadline, request: LeaderRequest<T>, wasSent = false): Promise<T> {
-    const { isWrite, local, remote, check, extend } = request;
+  /** Sends a request to the leader, and retries it safely until the deadline. An error's code says whether the outcome is unknown. */
+  async call<T>(deadline: Deadline, request: LeaderRequest<T>): Promise<T> {
+    const { isWrite, local, remote, check, progress = { mayBeApplied: false } } = request;
     const { leaders } = this.#options;
     const onTimeout = isWrite ? writeTimeout : readTimeout;
     /** True once a response was lost. The write may have been applied, so no later error, not even a session error, proves otherwise. */
-    let isInDoubt = wasSent;
+    let isInDoubt = false;
     let refused: Leader | null = null;
     let silenceMs = SILENCE_MS_MIN;
     try {
@@ -183,19 +176,21 @@ export class LeaderClient {
         const leader = await this.#nextLeader(refused, deadline);
         refused = leader;
         const timeoutMs = deadline.remainingMs;
+        progress.mayBeApplied = true;
         try {
           const attempt =
-            leaders.isLeader && local !== null ? local(deadline) : remote(leader, { timeoutMs, silenceMs });
+            leaders.isLeader && local !== null ? local() : remote(leader, { timeoutMs, silenceMs });
           const response = await deadline.race(attempt, onTimeout);
           check?.(response);
           return response;
         } catch (error) {
           const isLost = isResponseLost(error);
-          if (isWrite && (isLost || isTrivetError(error, "timeout"))) isInDoubt = true;
+          if (isLost && isWrite) isInDoubt = true;
           // Double the timeout only after a lost response. Rejections must not double it, because there can be a hundred in a row.
           if (isLost) silenceMs *= 2;
           if (isLost && deadline.hasPassed) throw onTimeout();
           if (!(isLost || isMisdirected(error)) || deadline.hasPassed) throw error;
+          progress.mayBeApplied = isInDoubt;
           if (isInDoubt) {
             // mark: leader-client: a write is resent after a lost response
           }
@@ -203,26 +198,32 @@ export class LeaderClient {
       }
     } catch (error) {
       if (!isInDoubt || !isTrivetError(error)) throw toSqlError(error);
-      const later = extend?.() ?? deadline;
-      if (later.atMs > deadline.atMs) return this.call(later, { ...request, extend: undefined }, true);
       throw deadline.hasPassed ? onTimeout() : afterLostResponse(error);
     }
   }
 
-  #propose(proposal: Submission, deadline: Deadline, isWrite: boolean, extend?: Extend): Promise<Applied> {
+  #propose(
+    proposal: Submission,
+    deadline: Deadline,
+    isWrite: boolean,
+    progress?: Progress,
+  ): Promise<Applied> {
     const { proposer } = this.#options;
     return this.call(deadline, {
       isWrite,
-      extend,
-      local: proposer && ((current) => proposer.propose(proposal, current)),
+      progress,
+      local: proposer && (() => proposer.propose(proposal, deadline)),
       remote: async (leader, timeouts) => {
-        const body = PROPOSE_REQUEST.encode({ term: leader.term, proposal });
+        const timeoutsMs =
+          "deadlines" in proposal
+            ? proposal.deadlines?.map(({ remainingMs }) => Math.floor(remainingMs))
+            : undefined;
+        const body = PROPOSE_REQUEST.encode({ term: leader.term, proposal, timeoutsMs });
         return APPLIED.decode(await this.request(leader, PROPOSE, body, timeouts));
       },
       check: ({ result }) => {
         throwIfForgotten(result);
-        if (proposal.kind === "batch" && result[0]?.kind !== "batch")
-          throw new TrivetError("session-stale", "A client has used this node's session.");
+        if (proposal.kind === "batch" && result[0]?.kind !== "batch") throw sessionMisused();
       },
     });
   }
@@ -231,18 +232,19 @@ export class LeaderClient {
    * Proposes a write on this node. Returns null, with nothing applied, if the node is not the leader or loses leadership first. The write
    * needs no session, because a leader learns the outcome of its own proposals. If its process exits first, the caller is gone too.
    */
-  async #proposeLocally(proposal: Submission, deadline: Deadline, extend?: Extend): Promise<Applied | null> {
+  async #proposeLocally(
+    proposal: Submission,
+    deadline: Deadline,
+    progress?: Progress,
+  ): Promise<Applied | null> {
     const { leaders, proposer } = this.#options;
     if (!leaders.isLeader || proposer === null) return null;
-    const applied = proposer.propose(proposal, deadline);
     try {
-      return await deadline.race(applied, writeTimeout).catch((error: unknown) => {
-        if (extend === undefined || !isTrivetError(error, "timeout")) throw error;
-        return extend().race(applied, writeTimeout);
-      });
+      return await deadline.race(proposer.propose(proposal, deadline, { progress }), writeTimeout);
     } catch (error) {
-      if (isMisdirected(error) && !deadline.hasPassed) return null;
-      throw toSqlError(error);
+      if (!isMisdirected(error) || deadline.hasPassed) throw toSqlError(error);
+      if (progress !== undefined) progress.mayBeApplied = false;
+      return null;
     }
   }
 
@@ -266,7 +268,7 @@ export class LeaderClient {
   async #proposeInOwnSession(
     proposal: Extract<Submission, { session: unknown }>,
     deadline: Deadline,
-    extend?: Extend,
+    progress?: Progress,
   ): Promise<Applied> {
     for (;;) {
       const free = this.#freeSessions.pop() ?? { id: await this.#openSession(deadline), sequence: 0 };
@@ -274,7 +276,7 @@ export class LeaderClient {
       let isUnusable = false;
       try {
         if (deadline.hasPassed) throw this.#notStarted();
-        return await this.#propose({ ...proposal, session }, deadline, true, extend);
+        return await this.#propose({ ...proposal, session }, deadline, true, progress);
       } catch (error) {
         isUnusable = isTrivetError(error, "session-expired", "session-stale");
         if (!isUnusable) throw error;

@@ -119,7 +119,13 @@ export class LocalDatastore implements Datastore {
 
   async #onPropose(body: Uint8Array, deadlineMs: number): Promise<Uint8Array> {
     const { replica, clock } = this.#options;
-    const { proposal, term } = PROPOSE_REQUEST.decode(body);
+    const { proposal, term, timeoutsMs } = PROPOSE_REQUEST.decode(body);
+    // The request has the latest of its writes' deadlines. Counting back from that one also works for a request that is handled late.
+    // Rounding must not revive a write without time left, because the sender may have reported it as not applied.
+    const latestMs = timeoutsMs?.reduce((a, b) => Math.max(a, b), 0) ?? 0;
+    const deadlines = timeoutsMs?.map((ms) =>
+      Deadline.at(clock, ms === 0 ? Number.NEGATIVE_INFINITY : deadlineMs - latestMs + ms),
+    );
     if (proposal.kind === "batch")
       await this.#parseQueue.wait(
         proposal.writes.flatMap((write) => (write.kind === "sql" ? write.statements : [])),
@@ -127,7 +133,7 @@ export class LocalDatastore implements Datastore {
     // Reject a late duplicate that was sent for an earlier term. Its sender may already have reported the write as not applied.
     if (!replica.leadership.leadsIn(term)) throw notLeader();
     const deadline = Deadline.at(clock, deadlineMs);
-    const applied = replica.proposer.propose(checkSubmission(proposal), deadline);
+    const applied = replica.proposer.propose(checkSubmission(proposal, deadlines), deadline);
     // Give up at the deadline, when the sender stops listening. Waiting longer would only hold one of the sender's request slots.
     return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
   }

@@ -1,16 +1,13 @@
 import type { Context } from "../../../platform/async/context.ts";
 import type { Timeout } from "../../../platform/async/scope.ts";
-import type { Timer } from "../../../platform/clock.ts";
-import { errorTraits } from "../../../platform/errors.ts";
 import { invariant } from "../../../platform/invariant.ts";
-import { isTrivetError, type TrivetError } from "../../../platform/trivet-error.ts";
+import type { TrivetError } from "../../../platform/trivet-error.ts";
 import { requestBytes } from "../../store/data/result-budget.ts";
 import { requestSize } from "../../store/data/stream-request.ts";
 import type { CommandResult, Write } from "../../store/data/types.ts";
 import type { Deadline } from "../deadline.ts";
-import { msToEnter } from "../member/proposal-queue.ts";
-import type { Applied } from "../member/proposals.ts";
-import { type Batch, type BatchedWrite, mayChangeSchema } from "../proposal.ts";
+import type { Applied, Progress } from "../member/proposals.ts";
+import type { Batch, BatchedWrite } from "../proposal.ts";
 import { overloaded, writeTimeout } from "../sql-errors.ts";
 
 /** The limit on a batch's `weightOf`, unless it has only one write. Batches must stay small, because other writes wait while one is applied. */
@@ -31,8 +28,8 @@ interface WriteBatcherOptions extends Pick<Context, "scope" | "clock"> {
   readonly of: Write["kind"];
   readonly inFlightMax: number;
   /** See `LeaderClient.propose`. */
-  readonly propose: (batch: Batch, deadline: Deadline, extend: () => Deadline) => Promise<Applied>;
-  /** Returns the error for a write whose deadline has passed before it was sent. */
+  readonly propose: (batch: Batch, deadline: Deadline, progress: Progress) => Promise<Applied>;
+  /** Returns the error for a write whose deadline has passed before it could enter a log. */
   readonly notStarted: () => TrivetError;
 }
 
@@ -47,10 +44,10 @@ interface Waiting {
  * Joins this node's writes of one kind into batches, because a Raft round has a high fixed cost. A write that finds no batch in flight is
  * sent at once, as a batch of one. Writes that arrive meanwhile form the next batch (like Nagle's algorithm, RFC 896).
  *
- * No write suffers from another in its batch:
+ * No write fails because of another in its batch:
  *
  * - The leader may take only the first few writes. It says which of the others it refuses, and the rest are sent again.
- * - A batch has the earliest deadline of its writes. When that passes, only the writes that are out of time fail.
+ * - A batch lasts until the latest deadline of its writes. Each other write fails at its own, and the leader refuses it from then on.
  */
 export class WriteBatcher {
   readonly #options: WriteBatcherOptions;
@@ -102,20 +99,20 @@ export class WriteBatcher {
   }
 
   readonly #flush = (): void => {
-    const nowMs = this.#options.clock.nowMs();
+    const { clock, notStarted } = this.#options;
+    const nowMs = clock.nowMs();
     this.#isFlushDue = false;
     this.#timer.cancel();
-    if (nowMs >= this.#expiresMs) this.#waiting = this.#withoutExpired(this.#waiting);
+    if (nowMs >= this.#expiresMs) this.#waiting = withoutExpired(this.#waiting, notStarted);
     if (nowMs >= this.#sendMs && this.#waiting.length > 0) void this.#send(this.#takeBatch(), nowMs);
-    this.#expiresMs = Math.min(...this.#waiting.map(({ deadline }) => deadline.atMs));
+    this.#expiresMs = earliestMs(this.#waiting);
     this.#schedule();
   };
 
   #takeBatch(): readonly Waiting[] {
     let weight = 0;
     const end = this.#waiting.findIndex(({ write }, nth) => {
-      // A schema change goes alone. It may run for a minute, and another write's deadline would interrupt it.
-      weight += mayChangeSchema(write) ? Number.POSITIVE_INFINITY : weightOf(write);
+      weight += weightOf(write);
       return nth > 0 && weight > BATCH_WEIGHT_MAX;
     });
     return this.#waiting.splice(0, end < 0 ? this.#waiting.length : end);
@@ -128,7 +125,8 @@ export class WriteBatcher {
     if (batch.length > 1) {
       // mark: write-batcher: writes share a batch
     }
-    for (let open = batch; open.length > 0; ) open = this.#withoutExpired(await this.#attempt(open));
+    for (let open = batch; open.length > 0; )
+      open = withoutExpired(await this.#attempt(open), this.#options.notStarted);
     this.#inFlight -= 1;
     if (this.#newest === sent) this.#newest = null;
     const writers = batch.length + this.#waiting.length;
@@ -139,34 +137,26 @@ export class WriteBatcher {
 
   /** Proposes the writes as one batch, and settles those that it can. Returns the others, which are certain not to have been applied. */
   async #attempt(batch: readonly Waiting[]): Promise<readonly Waiting[]> {
-    const { of, propose, clock } = this.#options;
-    const deadlines = batch.map(({ deadline }) => deadline);
-    const earliest = deadlines.reduce((a, b) => (b.atMs < a.atMs ? b : a));
-    let timers: readonly Timer[] = [];
-    const extend = (): Deadline => {
-      timers = batch.map(({ deadline, reject }) =>
-        clock.setTimer(deadline.remainingMs, () => reject(writeTimeout())),
-      );
-      return deadlines.reduce((a, b) => (b.atMs > a.atMs ? b : a));
+    const { of, propose, scope, notStarted } = this.#options;
+    const [writes, deadlines] = [batch.map(({ write }) => write), batch.map(({ deadline }) => deadline)];
+    const latest = deadlines.reduce((a, b) => (b.atMs > a.atMs ? b : a));
+    const [progress, timer] = [{ mayBeApplied: false }, scope.timeout()];
+    const expire = (all: readonly Waiting[]): void => {
+      const open = withoutExpired(all, progress.mayBeApplied ? writeTimeout : notStarted);
+      if (open.length > 0) timer.set(earliestMs(open) - scope.clock.nowMs(), () => expire(open));
     };
+    expire(batch.filter(({ deadline }) => deadline.atMs < latest.atMs));
     try {
-      const writes = batch.map(({ write }) => write);
-      return settle(batch, await propose({ kind: "batch", session: null, of, writes }, earliest, extend));
-    } catch (error) {
-      const mayRetry =
-        msToEnter(earliest) === 0 && isTrivetError(error) && errorTraits(error.code).outcome === "not-done";
-      return rejectUnless(
+      return settle(
         batch,
-        ({ deadline }) => mayRetry && msToEnter(deadline) > 0,
-        () => error,
+        await propose({ kind: "batch", session: null, of, writes, deadlines }, latest, progress),
       );
+    } catch (error) {
+      for (const { reject } of batch) reject(error);
+      return [];
     } finally {
-      for (const timer of timers) timer.cancel();
+      timer.cancel();
     }
-  }
-
-  #withoutExpired(writes: readonly Waiting[]): Waiting[] {
-    return rejectUnless(writes, ({ deadline }) => !deadline.hasPassed, this.#options.notStarted);
   }
 }
 
@@ -195,11 +185,11 @@ function settle(batch: readonly Waiting[], { result: [result], refusals = [] }: 
   });
 }
 
-/** Returns the writes for which `isKept` is true, and rejects the others. */
-function rejectUnless(
-  writes: readonly Waiting[],
-  isKept: (write: Waiting) => boolean,
-  error: () => unknown,
-): Waiting[] {
-  return writes.filter((write) => isKept(write) || void write.reject(error()));
+/** Rejects the writes whose deadline has passed, and returns the others. */
+function withoutExpired(writes: readonly Waiting[], error: () => TrivetError): Waiting[] {
+  return writes.filter(({ deadline, reject }) => !deadline.hasPassed || void reject(error()));
+}
+
+function earliestMs(writes: readonly Waiting[]): number {
+  return Math.min(...writes.map(({ deadline }) => deadline.atMs));
 }

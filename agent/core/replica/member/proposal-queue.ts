@@ -71,13 +71,17 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
     });
   }
 
-  /** Dequeues the request and settles it with the outcome of `enter`. Does nothing if the request is not queued. */
-  settle(request: Request, enter: () => Result): void {
+  /** Dequeues the request and settles it with the outcome of `enter`. Returns that result, or null if `enter` throws or does not run. */
+  settle(request: Request, enter: () => Result): Result | null {
     const waiting = this.#take(request);
+    if (waiting === undefined) return null;
     try {
-      waiting?.resolve(enter());
+      const result = enter();
+      waiting.resolve(result);
+      return result;
     } catch (error) {
-      waiting?.reject(error);
+      waiting.reject(error);
+      return null;
     }
   }
 

@@ -13,6 +13,12 @@ export interface Applied {
   readonly refusals?: readonly (TrivetError | null)[] | undefined;
 }
 
+/** Lets the sender of a command see how far it has got. */
+export interface Progress {
+  /** False while the command is certain to be in no log. */
+  mayBeApplied: boolean;
+}
+
 interface Pending {
   readonly index: number;
   readonly term: number;

@@ -4,6 +4,7 @@ import { ownBytes } from "../../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { COMMAND, SEED_BYTES } from "../../store/command.ts";
 import { WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
+import { requestBytes } from "../../store/data/result-budget.ts";
 import type { CommandResult, LogPosition, SessionGuard } from "../../store/data/types.ts";
 import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
 import type { Consensus } from "../consensus/consensus.ts";
@@ -31,10 +32,12 @@ import {
   writtenBytesMax,
 } from "./dry-run-rules.ts";
 import { type Brake, msToEnter, ProposalQueue, timedOut } from "./proposal-queue.ts";
-import { type Applied, Proposals } from "./proposals.ts";
+import { type Applied, type Progress, Proposals } from "./proposals.ts";
 
 /** The limit on commands that wait to enter the log or to be applied. */
 const WAITING_MAX = 4096;
+/** A dry run takes no further batch once it has this many bytes of SQL. */
+const DRY_RUN_BYTES = 1024 * 1024;
 
 /** When the scope closes, queued commands reject with `stopping`. Commands that are already in the log reject with `outcome-unknown`. */
 interface ProposerOptions extends Context {
@@ -46,6 +49,13 @@ interface ProposerOptions extends Context {
   readonly brake: () => Brake | null;
   readonly logTime: LogTime;
   readonly waiters: Waiters;
+}
+
+interface ProposeOptions {
+  /** The term in which this member must lead; the current one by default. */
+  readonly term?: number;
+  /** Is updated when the command enters the log. */
+  readonly progress?: Progress | undefined;
 }
 
 /** The values that the leader adds to a command. */
@@ -70,12 +80,21 @@ interface Verdict {
   readonly error: TrivetError | null;
 }
 
+/** A batch as it goes into a dry run. */
+interface Candidate {
+  readonly request: SqlRequest;
+  readonly stamp: Stamp;
+  readonly writes: readonly SqlProposal[];
+}
+
 const UNTESTED: Verdict = { passed: Number.POSITIVE_INFINITY, error: null };
 const NO_SQL: SqlProposal = { kind: "sql", session: null, transaction: false, statements: [], traits: [] };
 
 /** A command that is in the log. */
 interface Proposed {
   readonly applied: Promise<Applied>;
+  /** The number of writes in the entry, or 1 if it is not a batch. */
+  readonly count: number;
 }
 
 interface Entering {
@@ -87,16 +106,16 @@ interface Entering {
  * Handles commands on the leader, from the request to the applied result.
  *
  * An entry that never finishes would block every node permanently. So SQL first gets a dry run, with exactly the data, time and seed that
- * it will be applied with. Nothing enters the log during a dry run:
+ * it will be applied with. Nothing enters the log during a dry run, and the batches that arrive meanwhile share the next one:
  *
- * wait until the log is applied -> dry run of the oldest batch -> append its writes that passed -> ...
+ * wait until the log is applied -> dry run of the queued batches -> append the writes that passed -> ...
  *
  * Other commands and plain inserts (see `insertedBytesMax`) are appended immediately, unless other writes are waiting.
  *
  * Only the front of a batch enters the log, up to the first write that is refused. The sender learns this from the result, and sends the
  * rest again (see `WriteBatcher`).
  *
- * Writes also wait while the log is full, so the log exceeds its size limit by at most one batch. Barriers are delayed only by dry runs.
+ * Writes also wait while the log is full, so the log exceeds its size limit by at most one dry run's. Barriers are delayed only by dry runs.
  */
 export class Proposer {
   readonly #options: ProposerOptions;
@@ -157,7 +176,7 @@ export class Proposer {
   async propose(
     proposal: Submission,
     deadline: Deadline,
-    term = this.#options.consensus.raft.term,
+    { term = this.#options.consensus.raft.term, progress }: ProposeOptions = {},
   ): Promise<Applied> {
     if (this.#proposals.size + this.#queue.size >= WAITING_MAX) throw overloaded();
     this.#assertLeads(term);
@@ -166,6 +185,7 @@ export class Proposer {
     const request = { proposal, deadline, term };
     const session = sessionOf(proposal);
     const { applied } = await (session === null ? this.#enter(request) : this.#enterOnce(request, session));
+    if (progress !== undefined) progress.mayBeApplied = true;
     return await applied;
   }
 
@@ -242,9 +262,12 @@ export class Proposer {
     { passed, error }: Verdict,
   ): Pick<Applied, "refusals"> & { readonly admitted: Kind } {
     const proposals = proposalsOf(command);
-    const refusals = proposals.map((proposal, nth) => (nth === passed && error) || this.#refusal(proposal));
-    const [first = null] = refusals;
-    if (first !== null && refusals.every((refusal) => refusal?.code === first.code)) throw first;
+    const faults = proposals.map((proposal, nth) => (nth === passed && error) || this.#refusal(proposal));
+    const isLate = (nth: number): boolean =>
+      command.kind === "batch" && command.deadlines?.[nth]?.hasPassed === true;
+    const fault = faults.find(Boolean);
+    if (fault && faults.every((each, nth) => each?.code === fault.code || isLate(nth))) throw fault;
+    const refusals = faults.map((each, nth) => each ?? (isLate(nth) ? timedOut(null) : null));
     const [refusedAt, schemaAt] = [refusals.findIndex(Boolean), proposals.findIndex(mayChangeSchema)];
     const end = Math.min(passed, ...[refusedAt, schemaAt === 0 ? 1 : schemaAt].filter((nth) => nth >= 0));
     if (end >= proposals.length) return { admitted: command };
@@ -275,16 +298,22 @@ export class Proposer {
     this.#isDraining = false;
   }
 
-  /** Appends a batch after its dry run, and then the barriers that arrived meanwhile. */
-  async #testAndAppend(request: SqlRequest): Promise<void> {
+  /** Appends the queued batches that pass a dry run, and then the barriers that arrived meanwhile. */
+  async #testAndAppend(first: SqlRequest): Promise<void> {
     this.#dryRunning = new AbortController();
     try {
-      await this.#settled(request.term);
-      if (this.#followClock()) await this.#settled(request.term);
-      if (!this.#queue.has(request)) return;
-      const stamp = this.#stamp();
-      const verdict = await this.#dryRun(request, stamp, this.#dryRunning.signal);
-      this.#queue.settle(request, () => this.#append(request, stamp, verdict));
+      await this.#settled(first.term);
+      if (this.#followClock()) await this.#settled(first.term);
+      if (!this.#queue.has(first)) return;
+      const candidates = this.#listCandidates();
+      let { passed, error } = await this.#dryRun(first, candidates, this.#dryRunning.signal);
+      for (const { request, stamp, writes } of candidates) {
+        const verdict = passed < writes.length ? { passed, error } : { passed: writes.length, error: null };
+        const proposed = this.#queue.settle(request, () => this.#append(request, stamp, verdict));
+        passed -= writes.length;
+        // If a write was left out, the later batches would see different data than in their dry run, so they stay in the queue.
+        if (proposed?.count !== writes.length || (passed === 0 && error === null)) break;
+      }
     } finally {
       this.#dryRunning = null;
       for (const waiting of this.#queue.requests())
@@ -292,38 +321,66 @@ export class Proposer {
     }
   }
 
-  async #dryRun(request: SqlRequest, stamp: Stamp, signal: AbortSignal): Promise<Verdict> {
+  /** Returns the oldest queued SQL batches. A schema change has a dry run of its own, because different limits apply to it. */
+  #listCandidates(): readonly Candidate[] {
+    const [candidates, timeMs] = [[] as Candidate[], this.#timeMs()];
+    let bytes = 0;
+    for (const request of [...this.#queue.requests()].filter(isSqlWrite)) {
+      try {
+        const { writes } = this.#admit(request.proposal, UNTESTED).admitted;
+        const isAlone = writes.some(mayChangeSchema);
+        if (isAlone && candidates.length > 0) break;
+        candidates.push({ request, stamp: this.#stamp(timeMs), writes });
+        for (const { statements } of writes) bytes += requestBytes(statements);
+        if (isAlone || bytes >= DRY_RUN_BYTES) break;
+      } catch (error) {
+        this.#queue.reject(request, error);
+      }
+    }
+    return candidates;
+  }
+
+  /** Returns the verdict on the writes of all candidates together. */
+  async #dryRun(first: SqlRequest, candidates: readonly Candidate[], signal: AbortSignal): Promise<Verdict> {
     const { store } = this.#options;
-    const { proposal, deadline, term } = request;
-    const { admitted } = this.#admit(proposal, UNTESTED);
-    const [first] = admitted.writes;
-    if (first === undefined) return { passed: 0, error: null };
-    const writes = admitted.writes.map(({ kind, session, transaction, statements }) => ({
-      kind,
-      session,
-      transaction,
-      statements,
-    }));
-    const disk = this.#diskLimit();
-    const bytesMax = Math.min(disk.bytesMax, writtenBytesMax(first, store));
-    const mayBlock = isIndivisible(first);
-    const { passed, error } = await store.dryRun(
-      { ...stamp, ...admitted, writes },
-      {
-        limit: { bytesMax, mayGrow: disk.mayGrow, memoryBytesMax: this.#memoryBytesMax() },
-        timeoutMs: Math.min(mayBlock ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, deadline.remainingMs),
-        // An expensive write also blocks the other writes of its own batch.
-        blockedMs: () => (mayBlock ? 0 : this.#queue.waitedMs(proposal.writes.length > 1 ? null : request)),
-        signal,
-      },
+    const all = candidates.flatMap(({ writes }) => writes);
+    const [write] = all;
+    if (write === undefined) return { passed: 0, error: null };
+    const batches = candidates.map(
+      ({
+        request: {
+          proposal: { kind, session, of },
+        },
+        stamp,
+        writes,
+      }) => ({
+        ...{ kind, session, of, ...stamp },
+        writes: writes.map(({ kind, session, transaction, statements }) => ({
+          kind,
+          session,
+          transaction,
+          statements,
+        })),
+      }),
     );
+    const disk = this.#diskLimit();
+    const bytesMax = Math.min(disk.bytesMax, writtenBytesMax(write, store));
+    const remainingMs = Math.max(...candidates.map(({ request }) => request.deadline.remainingMs));
+    const mayBlock = isIndivisible(write);
+    const { passed, error } = await store.dryRun(batches, {
+      limit: { bytesMax, mayGrow: disk.mayGrow, memoryBytesMax: this.#memoryBytesMax() },
+      timeoutMs: Math.min(mayBlock ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, remainingMs),
+      // An expensive write also blocks the other writes of its own batch.
+      blockedMs: () => (mayBlock ? 0 : this.#queue.waitedMs(first.proposal.writes.length > 1 ? null : first)),
+      signal,
+    });
     if (error === null) return { passed, error };
-    if (!this.#leads(term)) throw notLeader();
+    if (!this.#leads(first.term)) throw notLeader();
     // The store has stopped, so this node is about to stop. The client can retry with the next leader.
     if (isStoreEnded(error)) throw stopping(error);
     if (!isTrivetError(error)) throw error;
     // The store may be busy only because the disk is full. If writes are being refused, report that more specific error.
-    const refusal = error.code === "store-busy" ? this.#refusal(admitted.writes[passed] ?? first) : null;
+    const refusal = error.code === "store-busy" ? this.#refusal(all[passed] ?? write) : null;
     return { passed, error: refusal ?? error };
   }
 
@@ -349,7 +406,10 @@ export class Proposer {
     logTime.entered();
     if (proposalsOf(admitted).some(mayChangeSchema)) this.#schemaIndex = proposed.index;
     const applied = this.#proposals.wait(proposed.index, proposed.term);
-    return { applied: refusals === undefined ? applied : applied.then((each) => ({ refusals, ...each })) };
+    return {
+      count: proposalsOf(admitted).length,
+      applied: refusals === undefined ? applied : applied.then((each) => ({ refusals, ...each })),
+    };
   }
 
   /**
@@ -380,8 +440,8 @@ export class Proposer {
     return logTime.next(consensus.raft, store.lastTimeMs);
   }
 
-  #stamp(): Stamp {
-    return { timeMs: this.#timeMs(), seed: this.#options.random.bytes(SEED_BYTES) };
+  #stamp(timeMs = this.#timeMs()): Stamp {
+    return { timeMs, seed: this.#options.random.bytes(SEED_BYTES) };
   }
 
   #isBraked({ term }: Request): boolean {

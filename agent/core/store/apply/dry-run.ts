@@ -1,7 +1,8 @@
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { PAGE_BYTES, SLOW_CALL_MS } from "../data/limits.ts";
+import { RESULTS } from "../data/codecs.ts";
+import { BATCH_RESULT_BYTES, PAGE_BYTES, SESSION_RESPONSE_BYTES_MAX, SLOW_CALL_MS } from "../data/limits.ts";
 import { StatementError } from "../data/statement-error.ts";
-import type { SessionGuard, SqlWrite } from "../data/types.ts";
+import type { CommandResult, SessionGuard, SqlWrite } from "../data/types.ts";
 import { refuseDoubleQuotedText } from "../engine/database-check.ts";
 import { withMemoryLimit } from "../engine/sqlite-wasm.ts";
 import { mayHoldQuotedText, readSqlShape } from "../sql/sql-shape.ts";
@@ -20,7 +21,7 @@ function writesTooMuch(bytesMax: number): string {
 }
 
 /**
- * Runs a batch and rolls it back (see `Store.dryRun`). If the batch changed the schema, the caller must then call `commit`,
+ * Runs batches and rolls them back (see `Store.dryRun`). If they changed the schema, the caller must then call `commit`,
  * because a rollback does not reload the query planner's statistics. Throws a `StatementError` if a write must not enter the log. After
  * any other error, such as `too-expensive`, SQLite's transaction has ended and the databases must be reopened.
  */
@@ -32,7 +33,7 @@ export function dryRun(app: AppFile, options: DryRun): void {
   let refusal: StatementError | null;
   wasm.writes.limit(bytesMax);
   try {
-    refusal = withMemoryLimit(wasm, () => runBatch(app, options), memoryBytesMax);
+    refusal = withMemoryLimit(wasm, () => runBatches(app, options), memoryBytesMax);
   } catch (error) {
     if (wasm.writes.isExceeded) throw new TrivetError("too-expensive", writesTooMuch(bytesMax));
     throw error instanceof TransactionLostError ? new TrivetError("too-expensive", LOSES_TRANSACTION) : error;
@@ -43,35 +44,48 @@ export function dryRun(app: AppFile, options: DryRun): void {
   if (refusal !== null) throw refusal;
 }
 
-function runBatch(app: AppFile, { batch, limit, started }: DryRun): StatementError | null {
+function runBatches(app: AppFile, { batches, limit, started }: DryRun): StatementError | null {
   const { writes: disk } = app.file.connection.wasm;
   const [endMs, writtenBefore] = [performance.now() + SLOW_CALL_MS, disk.bytes];
   // A dry run does not update the sessions, so it keeps their sequences here.
   const sequences = new Map<number, number>();
-  const isSkipped = (session: SessionGuard | null): boolean =>
-    session !== null &&
-    (session.sequence <= (sequences.get(session.id) ?? 0) || app.hasResponse(session, batch.timeMs));
-  const [run, isRetry] = [app.runner.begin(batch), isSkipped(batch.session)];
-  for (const [nth, write] of batch.writes.entries()) {
-    Atomics.store(started, 0, nth);
-    if (isRetry || isSkipped(write.session)) continue;
-    if (write.session !== null) sequences.set(write.session.id, write.session.sequence);
-    const refusal = runWrite(app, write, () => run(write, nth), limit.mayGrow);
-    if (refusal !== null) return refusal;
-    // Stop after a slow or large write. The batch shares one time limit and one disk limit, so the next write might fail unfairly.
-    if (performance.now() > endMs || disk.bytes > writtenBefore) break;
-    // After a schema change or the use of a virtual table, the next write needs a commit first, and so an entry of its own.
-    if (app.runner.hasChangedSchema || app.hasVirtualTableOpen) break;
+  const isNew = (session: SessionGuard | null, timeMs: number): boolean => {
+    if (session === null) return true;
+    if (session.sequence <= (sequences.get(session.id) ?? 0) || app.hasResponse(session, timeMs))
+      return false;
+    sequences.set(session.id, session.sequence);
+    return true;
+  };
+  let count = 0;
+  for (const batch of batches) {
+    const [run, isRetry] = [app.runner.begin(batch), !isNew(batch.session, batch.timeMs)];
+    let resultBytes = 0;
+    for (const [nth, write] of batch.writes.entries()) {
+      Atomics.store(started, 0, count++);
+      if (isRetry) continue;
+      const outcome = isNew(write.session, batch.timeMs)
+        ? runWrite(app, write, () => run(write, nth), limit.mayGrow)
+        : null;
+      if (outcome instanceof StatementError) return outcome;
+      // Stop no later than the real batch, or the next batch would be tested on changes that are never made.
+      resultBytes += outcome === null ? SESSION_RESPONSE_BYTES_MAX : RESULTS.encode(outcome).byteLength;
+      if (resultBytes > BATCH_RESULT_BYTES) return null;
+      // Stop after a slow or large write. All writes share one time limit and one disk limit, so the next one might fail unfairly.
+      if (performance.now() > endMs || disk.bytes > writtenBefore) return null;
+      // After a schema change or the use of a virtual table, the next write needs a commit first, and so an entry of its own.
+      if (app.runner.hasChangedSchema || app.hasVirtualTableOpen) return null;
+    }
   }
   return null;
 }
 
+/** Returns the write's results, or the reason why it must not enter the log. */
 function runWrite(
   { file, runner, stream }: AppFile,
   { statements }: SqlWrite,
-  run: () => unknown,
+  run: () => CommandResult,
   mayGrow: boolean,
-): StatementError | null {
+): CommandResult | StatementError {
   // A deletion is the way to free space, so it must not be rejected because of the stream messages that it appends. The pages that hold
   // those messages are at least half full, so the database may grow by about twice the size of the messages.
   const isDeletion =
@@ -80,17 +94,17 @@ function runWrite(
     mayGrow ? null : file.usedBytes,
     isDeletion ? stream.appended.bytes : 0,
   ];
-  run();
+  const results = run();
   const appended = isDeletion ? stream.appended.bytes - appendedBefore : 0;
   const allowed = appended && 2 * (appended + PAGE_BYTES);
   if (usedBefore !== null && file.usedBytes > usedBefore + allowed)
     return new StatementError("disk-full", GROWS);
-  if (!statements.some(({ sql }) => mayHoldQuotedText(sql))) return null;
+  if (!statements.some(({ sql }) => mayHoldQuotedText(sql))) return results;
   // `refuseDoubleQuotedText` changes the schema temporarily, so the cached statements become invalid.
   runner.noteSchemaChange();
   try {
     refuseDoubleQuotedText(file.connection);
-    return null;
+    return results;
   } catch (error) {
     if (error instanceof StatementError) return error;
     throw error;

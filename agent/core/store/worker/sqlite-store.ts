@@ -175,10 +175,10 @@ class SqliteStore extends StoreView implements Store {
     return this.#read(options, "hasResponse", session, timeMs);
   }
 
-  async dryRun(batch: BatchCommand<SqlWrite>, options: DryRunOptions): Promise<DryRunResult> {
+  async dryRun(batches: readonly BatchCommand<SqlWrite>[], options: DryRunOptions): Promise<DryRunResult> {
     const started = new Int32Array(new SharedArrayBuffer(Int32Array.BYTES_PER_ELEMENT));
     try {
-      const call = this.#call("dryRun", { batch, limit: options.limit, started });
+      const call = this.#call("dryRun", { batches, limit: options.limit, started });
       this.#timeouts.prioritize(call, options.blockedMs);
       await this.#timeouts.limit(call, options);
       return { passed: Atomics.load(started, 0) + 1, error: null };
