@@ -48,7 +48,7 @@ function lastSession(): SessionGuard {
   return command.session;
 }
 
-await run(follower, "CREATE TABLE t (a CHECK (a >= 0))");
+await run(follower, "CREATE TABLE t (a NOT NULL)");
 
 for (const [role, node] of Object.entries({ leader, follower })) {
   t.test(`at the ${role}, 100 writes of each kind take one entry`, async (t) => {
@@ -79,7 +79,7 @@ for (const [role, node] of Object.entries({ leader, follower })) {
         ? new TrivetError("disk-full", "Refused.")
         : null,
     );
-    t.strictSame(await runAll(node, [13, 1, -1, 13, 2].map(insert)), [
+    t.strictSame(await runAll(node, [13, 1, "NULL", 13, 2].map(insert)), [
       "disk-full",
       "changed",
       "constraint",
