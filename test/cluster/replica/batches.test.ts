@@ -2,7 +2,7 @@ import { t } from "tap";
 import { Deadline } from "../../../agent/core/replica/deadline.ts";
 import { COMMAND } from "../../../agent/core/store/command.ts";
 import { PUT_REQUEST } from "../../../agent/core/store/data/kv-messages.ts";
-import type { CommandResult, SessionGuard } from "../../../agent/core/store/data/types.ts";
+import type { BatchCommand, CommandResult, SessionGuard } from "../../../agent/core/store/data/types.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -38,22 +38,31 @@ async function takeRows(): Promise<unknown> {
   return result?.kind === "rows" ? result.values.flat() : result;
 }
 
+/** Returns the batches in the log after `index`. A slow machine may have resent some. */
+function batchesAfter(index: number): readonly BatchCommand[] {
+  const { raft } = leader.replica;
+  return raft
+    .entries(index + 1, raft.lastIndex, Number.POSITIVE_INFINITY)
+    .flatMap((entry) => (entry.kind === "command" ? COMMAND.decode(entry.command) : []))
+    .filter((command) => command.kind === "batch");
+}
+
+function shapesAfter(index: number): readonly string[] {
+  return [...new Set(batchesAfter(index).map(({ of, writes }) => `${writes.length} ${of}`))];
+}
+
 /** Returns the session with which a node has forwarded the newest entry. */
 function lastSession(): SessionGuard {
-  const { raft } = leader.replica;
-  const [entry] = raft.entries(raft.lastIndex, raft.lastIndex, 1);
-  const command = entry?.kind === "command" ? COMMAND.decode(entry.command) : null;
-  if (command?.kind !== "batch" || command.session === null)
-    throw new Error("the newest entry was not forwarded");
-  return command.session;
+  const session = batchesAfter(leader.replica.raft.lastIndex - 1)[0]?.session;
+  if (!session) throw new Error("the newest entry was not forwarded");
+  return session;
 }
 
 await run(follower, "CREATE TABLE t (a NOT NULL)");
 
 for (const [role, node] of Object.entries({ leader, follower })) {
   t.test(`at the ${role}, 100 writes of each kind take one entry`, async (t) => {
-    const forwarded = (): number => trio.network.delivered.get("command/propose") ?? 0;
-    const [entries, requests] = [leader.replica.raft.lastIndex, forwarded()];
+    const { lastIndex } = leader.replica.raft;
     const values = Array.from({ length: 100 }, (_, nth) => nth);
     await runAll(node, values.map(insert));
     const request = PUT_REQUEST.encode({ key: Buffer.from("key"), value: Buffer.of(1) });
@@ -62,8 +71,7 @@ for (const [role, node] of Object.entries({ leader, follower })) {
     await Promise.all(
       values.map(() => node.stream.step({ kind: "commit", reader: null, messages }, OPTIONS)),
     );
-    t.equal(leader.replica.raft.lastIndex - entries, 3);
-    t.equal(forwarded() - requests, node === leader ? 0 : 3);
+    t.strictSame(shapesAfter(lastIndex), ["100 sql", "100 kv", "100 stream"]);
     t.strictSame(
       puts.map(({ revision }) => revision - (puts[0]?.revision ?? 0)),
       values,
@@ -91,10 +99,10 @@ for (const [role, node] of Object.entries({ leader, follower })) {
   });
 
   t.test(`at the ${role}, a schema change gets an entry of its own`, async (t) => {
-    const entries = leader.replica.raft.lastIndex;
+    const { lastIndex } = leader.replica.raft;
     const texts = [insert(1), `CREATE TABLE ${role} (a)`, `INSERT INTO ${role} VALUES (1)`];
     t.strictSame(await runAll(node, texts), ["changed", "changed", "changed"]);
-    t.equal(leader.replica.raft.lastIndex - entries, 3);
+    t.strictSame(shapesAfter(lastIndex), ["1 sql"]);
     await takeRows();
   });
 

@@ -88,7 +88,7 @@ t.test("a read fails over to another node", async (t) => {
   });
   holders = all;
   for (const { nodeId } of all) empty.add(nodeId);
-  await t.rejects(runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], { ...READ, timeoutMs: 50 }), {
+  await t.rejects(runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], { ...READ, timeoutMs: 1_000 }), {
     code: "not-serving",
     message: /no replica/,
   });

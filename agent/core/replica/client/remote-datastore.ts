@@ -207,7 +207,8 @@ export class RemoteDatastore implements Datastore {
         if (retry !== "resend" && retry !== "other-node") throw error;
         if (isResponseLost(error)) silenceMs *= 2;
         refused.add(nodeId);
-        refusal = error;
+        // An attempt that the deadline has cut short says less than an earlier refusal.
+        if (refusal === null || !deadline.hasPassed) refusal = error;
       }
     }
   }
