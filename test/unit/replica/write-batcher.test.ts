@@ -20,7 +20,7 @@ interface Sent {
 
 const BUSY = new TrivetError("store-busy", "Not applied.");
 
-function setUp(t: Test, inFlightMax = 8) {
+function setUp(t: Test) {
   const clock = new ManualClock();
   const sent: Sent[] = [];
   const ends: Record<string, string> = {};
@@ -28,7 +28,6 @@ function setUp(t: Test, inFlightMax = 8) {
     scope: scopeFor(t, clock),
     clock,
     of: "kv",
-    inFlightMax,
     notStarted: () => BUSY,
     propose: ({ writes }, deadline, progress) =>
       new Promise((resolve, fail) => {
@@ -118,16 +117,19 @@ t.test("a batch is limited by its size, but a large write is sent alone", async 
 t.test(
   "a slow batch is overtaken, up to a limit, and a write that cannot start fails at its deadline",
   async (t) => {
-    const { ends, write, after } = setUp(t, 2);
+    const { ends, write, after } = setUp(t);
     write("a");
     await after(0);
     write("b");
     t.equal(await after(49), "a");
     t.equal(await after(1), "a b");
+    for (const name of "123456") await after(50).then(() => write(name));
+    const full = await after(50);
+    t.equal(full, "a b 1 2 3 4 5 6");
     write("c", 500);
     await after(499);
     t.strictSame(ends, {});
-    t.equal(await after(1), "a b");
+    t.equal(await after(1), full);
     t.strictSame(ends, { c: "store-busy" });
   },
 );

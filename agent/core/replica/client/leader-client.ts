@@ -57,12 +57,6 @@ const SILENCE_MS_MIN = 1_000;
 /** How many commands may wait on this node, for an election or for the leader. The leader has a separate limit. */
 const WAITING_MAX = 4096;
 
-/**
- * How many batches of each kind may be in flight. More than one is in flight only while a batch is slow. Devices can keep the stream busy,
- * so it gets one: a sale then waits for at most one batch of messages from each box, and the stream applies a box's writes in order.
- */
-const BATCHES_MAX = { sql: 8, kv: 8, stream: 1 };
-
 /** How many sessions this node may use at once, with one command each. They count towards the cluster-wide `SESSIONS_MAX`. */
 const OWN_SESSIONS_MAX = 24;
 
@@ -131,7 +125,7 @@ export class LeaderClient {
     options.scope.defer(options.leaders.onChange((leader) => this.#abandonForwards(nodeIdOf(leader))));
     const [propose, notStarted] = [this.propose.bind(this), this.#notStarted.bind(this)];
     const batcher = (of: BatchedWrite["kind"]): WriteBatcher =>
-      new WriteBatcher({ ...options, of, inFlightMax: BATCHES_MAX[of], propose, notStarted });
+      new WriteBatcher({ ...options, of, propose, notStarted });
     this.#batchers = { sql: batcher("sql"), kv: batcher("kv"), stream: batcher("stream") };
   }
 

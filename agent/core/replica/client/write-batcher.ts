@@ -20,13 +20,20 @@ const WAITING_MAX = 4096;
  * cancels an expensive write only if it sees other writes waiting.
  */
 const OVERTAKE_MS = 50;
-/** After a round with this many writers, the next batch waits up to `LINGER_MS` for as many. Busy clients write again at once. */
+/** After a round with this many writers, the next batch waits up to `lingerMs` for as many, because busy clients write again at once. */
 const LINGER_WRITERS_MIN = 4;
-const LINGER_MS = 2;
+/**
+ * More than one batch is in flight only while a batch is slow. The stream has only one: a sale then waits for at most one batch of messages
+ * from each box, and a box's steps are applied in order. The stream does not linger, because devices send at their own pace.
+ */
+const PACE = {
+  sql: { inFlightMax: 8, lingerMs: 2 },
+  kv: { inFlightMax: 8, lingerMs: 2 },
+  stream: { inFlightMax: 1, lingerMs: 0 },
+};
 
 interface WriteBatcherOptions extends Pick<Context, "scope" | "clock"> {
   readonly of: Write["kind"];
-  readonly inFlightMax: number;
   /** See `LeaderClient.propose`. */
   readonly propose: (batch: Batch, deadline: Deadline, progress: Progress) => Promise<Applied>;
   /** Returns the error for a write whose deadline has passed before it could enter a log. */
@@ -81,7 +88,7 @@ export class WriteBatcher {
   get #sendMs(): number {
     // A closed scope has no timers, so no write may wait. `propose` knows which error they get.
     if (this.#options.scope.isClosed) return Number.NEGATIVE_INFINITY;
-    if (this.#inFlight >= this.#options.inFlightMax) return Number.POSITIVE_INFINITY;
+    if (this.#inFlight >= PACE[this.#options.of].inFlightMax) return Number.POSITIVE_INFINITY;
     if (this.#newest !== null) return this.#newest.sentMs + OVERTAKE_MS;
     return this.#waiting.length < this.#linger.writers ? this.#linger.endMs : Number.NEGATIVE_INFINITY;
   }
@@ -131,7 +138,7 @@ export class WriteBatcher {
     if (this.#newest === sent) this.#newest = null;
     const writers = batch.length + this.#waiting.length;
     if (writers >= LINGER_WRITERS_MIN)
-      this.#linger = { writers, endMs: this.#options.clock.nowMs() + LINGER_MS };
+      this.#linger = { writers, endMs: this.#options.clock.nowMs() + PACE[this.#options.of].lingerMs };
     this.#schedule();
   }
 
