@@ -82,7 +82,12 @@ export class Client {
   async ask(node: SimNode, operation: KvOperation): Promise<boolean> {
     if (operation.kind === "get") return this.#read(node, operation.key);
     const called = this.#options.world.nowMs;
+    // Record the write at once, with an unknown outcome, because the run may end before it does.
+    const { history, name } = this.#options;
+    const pending = { client: name, input: inputOf(operation), called, answer: null };
+    history.push(pending);
     const outcome = await this.#send(node, operation, null);
+    history.splice(history.lastIndexOf(pending), 1);
     this.#record(operation, called, outcome);
     return outcome.kind === "answered";
   }

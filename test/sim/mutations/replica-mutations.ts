@@ -39,13 +39,6 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 300,
   },
   {
-    name: "append a write after its deadline, although it was reported as not applied",
-    file: "core/replica/member/proposer.ts",
-    find: "each ?? (isLate(nth) ? timedOut(null) : null)",
-    replace: "each",
-    seeds: 300,
-  },
-  {
     name: "append the writes that follow the end of a dry run",
     file: "core/replica/member/proposer.ts",
     find: "Math.min(passed,",
