@@ -1,48 +1,27 @@
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/membership/view/agent-status.ts";
-import { clusterProblems, type Problem, problemsOf } from "../core/membership/view/problems.ts";
+import { type Problem, problemsOf } from "../core/membership/view/problems.ts";
 import { describeTime } from "../core/placement/plan/explain.ts";
 import { describeBytes } from "../core/placement/score.ts";
 import { drawTable, printable } from "../platform/text-table.ts";
-import { type StreamReport, streamProblems } from "../services/cluster-stream.ts";
 import type { DevicesReport } from "../services/devices/device-broker.ts";
-import type { FailoverReport } from "../services/failover/failover.ts";
 import { describeNote, problemIdOf } from "../services/fleet/site/fleet-note.ts";
 import type { FleetReport, SoftwareReport } from "../services/fleet/site/fleet-report.ts";
-import type { FleetStatus } from "../services/fleet/site/fleet-service.ts";
 import {
   describeBoxState,
   formatPrograms,
   type KubernetesReport,
   kubernetesProblems,
 } from "../services/kubernetes/report.ts";
-import type { UpdateReport } from "../services/update/report.ts";
+import { listProblems, type ServiceReports } from "../services/reports.ts";
+import { type StreamReport, streamProblems } from "../services/stream-report.ts";
 import { withPointers } from "./troubleshooting.ts";
 
-/** The response of `/status`. An optional part of the agent adds its field only while it is loaded. */
-export type StatusResponse = AgentStatus & {
-  readonly fleet?: FleetStatus | null;
-  readonly stream?: StreamReport | null;
-  readonly devices?: DevicesReport;
-  readonly update?: UpdateReport | null;
-  readonly kubernetes?: KubernetesReport | null;
-  readonly failover?: FailoverReport | null;
-};
+/** The response of `/status`. */
+export type StatusResponse = AgentStatus & ServiceReports;
 
 /** Lists every problem that `formatStatus` shows. */
 export function statusProblems(status: StatusResponse): readonly Problem[] {
-  const { cluster, fleet, update, stream, devices, failover, kubernetes } = status;
-  return [
-    ...summaryProblems(cluster),
-    ...clusterProblems(cluster),
-    ...((fleet ?? update)?.notes ?? []).flatMap((note) => {
-      const id = problemIdOf(note);
-      return id ? [{ id, text: describeNote(note) }] : [];
-    }),
-    ...problemsOf("the-stream-misses-changes", stream ? streamProblems(stream) : []),
-    ...problemsOf("devices-reach-a-limit", devices?.problems),
-    ...problemsOf("failover-does-not-work", failover?.problems),
-    ...kubernetesProblems(kubernetes),
-  ];
+  return [...summaryProblems(status.cluster), ...listProblems(status.cluster, status)];
 }
 
 /** A summary such as `waiting: ...` is itself the problem if no other line explains it. */
@@ -63,7 +42,7 @@ export function formatStatus(status: StatusResponse): string[] {
   return [
     ...withPointers([
       summaryProblems(cluster)[0] ?? { text: cluster.health },
-      ...clusterProblems(cluster).map(({ id, text }) => ({ id, text: `- ${text}` })),
+      ...cluster.problems.map(({ id, text }) => ({ id, text: `- ${text}` })),
     ]),
     "",
     `node     ${printable(node.name)} (${node.id}), version ${status.version}, up ${formatDuration(node.uptimeMs)}`,

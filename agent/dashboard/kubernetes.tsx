@@ -4,7 +4,7 @@ import { describeBoxState, formatPrograms, type KubernetesReport } from "../serv
 export function Kubernetes({
   report,
 }: {
-  readonly report: KubernetesReport | undefined;
+  readonly report: KubernetesReport | null | undefined;
 }): preact.JSX.Element | null {
   if (!report) return null;
   return (

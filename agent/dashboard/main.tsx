@@ -1,8 +1,8 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
-import { clusterProblems, entryOf, problemsOf } from "../core/membership/view/problems.ts";
+import { entryOf, problemsOf } from "../core/membership/view/problems.ts";
 import { describeNote, problemIdOf } from "../services/fleet/site/fleet-note.ts";
-import { kubernetesProblems } from "../services/kubernetes/report.ts";
+import { listProblems } from "../services/reports.ts";
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
@@ -150,22 +150,14 @@ render(<Dashboard />, document.body);
 
 /** Lists the problems from all parts of the agent, one per line. Hidden if there are none. */
 function Attention({ overview }: { readonly overview: Overview }): preact.JSX.Element | null {
-  const { status, nodes, failover, kubernetes, fleet, update } = overview;
   // `cluster.problems` lists unreachable voters but not other unreachable nodes.
-  const missing = nodes.filter(({ isUp, role }) => !isUp && role !== "voter");
+  const missing = overview.nodes.filter(({ isUp, role }) => !isUp && role !== "voter");
   const found = [
-    ...clusterProblems(status.cluster),
+    ...listProblems(overview.status.cluster, overview),
     ...problemsOf(
       "a-node-is-unreachable",
       missing.map(({ name, id }) => `${name || id.slice(0, 8)} is unreachable.`),
     ),
-    ...problemsOf("failover-does-not-work", failover?.problems),
-    ...kubernetesProblems(kubernetes),
-    // Prefer the fleet report, because its notes already include the notes of the update report.
-    ...((fleet ?? update)?.notes ?? []).flatMap((note) => {
-      const id = problemIdOf(note);
-      return id ? [{ id, text: `${fleet ? "Fleet" : "Updates"}: ${describeNote(note)}` }] : [];
-    }),
   ];
   const problems = new Map(found.map(({ id, text }) => [text, id]));
   if (problems.size === 0) return null;

@@ -1,20 +1,12 @@
 import { useEffect, useState } from "preact/hooks";
 import type { Overview as CoreOverview } from "../core/api/observer.ts";
-import type { FailoverReport } from "../services/failover/failover.ts";
-import type { FleetReport } from "../services/fleet/site/fleet-report.ts";
-import type { KubernetesReport } from "../services/kubernetes/report.ts";
-import type { UpdateReport } from "../services/update/report.ts";
+import type { ServiceReports } from "../services/reports.ts";
 
 const POLL_MS = 1_000;
 const TIMEOUT_MS = 5_000;
 
-/** The response of `/overview`. Each optional field is present only while the corresponding service is running. */
-export interface Overview extends CoreOverview {
-  readonly fleet?: FleetReport | null;
-  readonly update?: UpdateReport | null;
-  readonly kubernetes?: KubernetesReport;
-  readonly failover?: FailoverReport;
-}
+/** The response of `/overview`. */
+export type Overview = CoreOverview & ServiceReports;
 
 interface View {
   /** The last response, or null before the first. */

@@ -11,6 +11,7 @@ import { parseJsonObject } from "../platform/codec.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { MetricsText } from "../platform/metrics-text.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
+import { type StreamReport, streamProblems } from "./stream-report.ts";
 
 const POLL_MS = 10_000;
 const TIMEOUT = { timeoutMs: 10_000 };
@@ -23,23 +24,6 @@ interface ClusterStreamOptions extends Pick<Context, "scope" | "logger"> {
     "capture" | "streamLimitBytes" | "deviceRetainedBytes" | "deviceSessions"
   >;
   readonly status: () => AgentStatus;
-}
-
-/** The stream's section of `/status`. */
-export interface StreamReport {
-  /** The ids of the oldest and the newest message. */
-  readonly first: number;
-  readonly last: number;
-  /** See `StreamView`. */
-  readonly bytes: number;
-  readonly unsentBytes: number;
-  readonly limitBytes: number;
-  /** The topics of the captured tables. */
-  readonly captured: readonly string[];
-  /** The tables that should be captured, but do not exist or have no primary key. */
-  readonly missing: readonly string[];
-  /** A reader whose unread messages exceed half of `limitBytes`, if any. `lost` counts the messages deleted before it read them. */
-  readonly behind: { readonly reader: string; readonly lost: number } | null;
 }
 
 /** Reports the stream's state, serves `trivet capture`, and applies the leader's settings for the stream. */
@@ -180,17 +164,6 @@ export class ClusterStream implements Service {
     invariant(result.kind === "rows", "a scan has a result of another kind");
     return { rows: result.values[0]?.[0] };
   }
-}
-
-/** Describes the stream's problems. The texts contain no numbers, because the site sends a new report whenever a text changes. */
-export function streamProblems({ missing, behind }: StreamReport): readonly string[] {
-  const fate = behind?.lost ? "is full, and is deleting messages" : "is half full of messages";
-  return [
-    ...missing.map(
-      (table) => `The table ${table} is not captured: it does not exist, or has no primary key.`,
-    ),
-    ...(behind ? [`The stream ${fate} that ${behind.reader} has not read.`] : []),
-  ];
 }
 
 function parseBody(body: Uint8Array) {

@@ -2791,15 +2791,20 @@ components:
           description: A one-line summary for a person.
           type: string
         problems:
-          description: The cluster's problems, each with its remedy. They include the node's `conditions`.
+          description: The cluster's problems. They include the node's `conditions`.
           type: array
           items:
-            type: string
-        problemIds:
-          description: The kind of each entry in `problems`, in the same order.
-          type: array
-          items:
-            $ref: '#/components/schemas/ProblemId'
+            description: A problem.
+            type: object
+            properties:
+              id:
+                $ref: '#/components/schemas/ProblemId'
+              text:
+                description: A message for a person, with the remedy.
+                type: string
+            required:
+              - id
+              - text
         voters:
           description: The number of voters.
           type: integer
@@ -2842,7 +2847,6 @@ components:
         - id
         - health
         - problems
-        - problemIds
         - voters
         - votersReachable
         - failuresTolerated

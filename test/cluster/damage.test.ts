@@ -5,6 +5,7 @@ import sqlite from "node-sqlite3-wasm";
 import { t } from "tap";
 import { PageSums, pageSum } from "../../agent/core/store/engine/page-sums.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { loseLastBatches } from "./log/lose-batches.ts";
@@ -178,14 +179,12 @@ t.test("damaged data is repaired automatically", async (t) => {
             /committed entries that the leader does not have/.test(condition),
           ),
         );
-        await behind.untilStatus(
-          "the others report it too",
-          ({ cluster: { problems, failuresTolerated } }) => {
-            return (
-              problems.join().includes(`${holder.name} has a log that conflicts`) && failuresTolerated === 0
-            );
-          },
-        );
+        await behind.untilStatus("the others report it too", ({ cluster }) => {
+          return (
+            problemsIn(cluster).includes(`${holder.name} has a log that conflicts`) &&
+            cluster.failuresTolerated === 0
+          );
+        });
         await write(behind, 1);
         await loser.kill();
         const onOneDisk = await behind.execute(["UPDATE kept SET id = id WHERE id = 1"], "?timeout=2s");
@@ -332,7 +331,7 @@ t.test("damaged data is repaired automatically", async (t) => {
       await leader.untilStatus(
         "sees both, and counts neither",
         ({ cluster: { problems, votersReachable, failuresTolerated } }) =>
-          victims.every(({ name }) => problems.includes(`${name} has corrupt data.`)) &&
+          victims.every(({ name }) => problems.some(({ text }) => text === `${name} has corrupt data.`)) &&
           votersReachable === 1 &&
           failuresTolerated === -1,
       );

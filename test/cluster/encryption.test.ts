@@ -6,6 +6,7 @@ import { inboxTopic, presenceFilter } from "../../agent/core/bus/topics.ts";
 import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { rawClient } from "../unit/bus/bus-fixture.ts";
 
@@ -96,7 +97,7 @@ t.test("a cluster with a key", async (t) => {
     });
     t.teardown(() => stranger.kill());
     stranger.start();
-    const hasMismatch = ({ cluster }: AgentStatus) => cluster.problems.join().includes("another cluster key");
+    const hasMismatch = ({ cluster }: AgentStatus) => problemsIn(cluster).includes("another cluster key");
     await leader.untilStatus("it knows of the stranger", hasMismatch);
     const { cluster: own, members } = await stranger.untilStatus("it is alone", hasMismatch);
     t.not(own.id, statuses[0]?.cluster.id);
@@ -106,7 +107,7 @@ t.test("a cluster with a key", async (t) => {
     await stranger.stop();
     await leader.untilStatus(
       "the stranger is gone",
-      ({ cluster: { problems } }) => !problems.join().includes("cluster key"),
+      ({ cluster }) => !problemsIn(cluster).includes("cluster key"),
     );
   });
 

@@ -6,6 +6,7 @@ import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { plugIn } from "../harness/plug-in.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 
 /** Creates an agent that has only the identity key of `node`, and connects to the other nodes. */
@@ -38,7 +39,7 @@ t.test("an agent with a copy of a node's key does not cut that node off", async 
       "it reports a duplicate identity",
       ({ node: { conditions } }) => conditions.some((condition) => duplicateWarning.test(condition)),
     );
-    t.match(cluster.problems.join(), duplicateWarning);
+    t.match(problemsIn(cluster), duplicateWarning);
   }
   await leader.untilStatus("the node is still reachable", ({ cluster }) => cluster.votersReachable === 3);
   t.equal((await node.execute(["INSERT INTO t VALUES (1)"])).status, 200, "a write through it succeeds");

@@ -205,7 +205,7 @@ t.test("an agent without a key runs alone until it is given one, and keeps its d
   const { directory, open } = await boxesOf(t);
   const first = await open("n1", ["--cluster", "shop"]);
   const { cluster, node } = await isIn(first);
-  t.match(cluster, { keys: { isProvisional: true }, problems: [/only a provisional key/] });
+  t.match(cluster, { keys: { isProvisional: true }, problems: [{ text: /only a provisional key/ }] });
   t.match(node.broker, /^mqtts:\/\/127\.0\.0\.1:/);
   await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (7)"]);
   await t.rejects(operate(first, "token", "create"), /only a provisional key/);

@@ -12,6 +12,7 @@ import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { newKeyFile, untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { presenceOf, rawClient } from "../unit/bus/bus-fixture.ts";
 
@@ -94,8 +95,8 @@ t.test("an attacker with all the data of a node that was removed as stolen", asy
     };
     const presence = cipher.encryptPresence({ nodeId: removed.id, ...message });
     await forger.publishAsync(presenceTopic(CLUSTER, removed.id), presence, { qos: 1, retain: true });
-    await first.untilStatus("it is detected as using another key", ({ cluster: { problems } }) =>
-      problems.join().includes("another cluster key"),
+    await first.untilStatus("it is detected as using another key", ({ cluster }) =>
+      problemsIn(cluster).includes("another cluster key"),
     );
     forger.end(true);
     const after = await statusOf();
@@ -108,8 +109,8 @@ t.test("an attacker with all the data of a node that was removed as stolen", asy
     const thief = new AgentProcess({ name: "thief", directory: loot, http, mqtt, args });
     thief.start();
     t.teardown(() => (thief.isRunning ? thief.kill() : null));
-    await thief.untilStatus("it notices that it is being ignored", ({ cluster: { problems } }) =>
-      problems.join().includes("another cluster key"),
+    await thief.untilStatus("it notices that it is being ignored", ({ cluster }) =>
+      problemsIn(cluster).includes("another cluster key"),
     );
     await until("it has asked for the new key, and asks again", DEADLINE_MS, async () => {
       const requests = records.filter(({ payload }) => payload[0] === UNAUTHENTICATED_REQUEST);

@@ -5,6 +5,7 @@ import type { AgentStatus } from "../../agent/core/membership/view/agent-status.
 import type { AgentProcess } from "../harness/agent-process.ts";
 import { untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { areSettled } from "./are-settled.ts";
 
@@ -51,7 +52,7 @@ t.test("boxes can leave or be removed from the cluster, and rejoin as new member
   for (const agent of [first, second]) await untilMembers(agent, [first, second]);
   third.start();
   await third.untilStatus("it knows that it is banned", ({ cluster }) =>
-    /was removed from its cluster/.test(cluster.problems.join()),
+    /was removed from its cluster/.test(problemsIn(cluster)),
   );
   t.equal((await first.status()).members.length, 2);
   await third.kill();

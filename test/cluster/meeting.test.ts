@@ -4,6 +4,7 @@ import { join } from "node:path";
 import { type Test, t } from "tap";
 import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 
 /** Starts two agents that each found a cluster. `meet` restarts the second one so that it sees the first. */
@@ -69,7 +70,7 @@ t.test("if both have data, they do not merge, and both report it", async (t) => 
   await Promise.all(
     [first, second].map((agent) =>
       agent.untilStatus("it reports the other cluster", ({ cluster }) =>
-        /is in another cluster with the same name/.test(cluster.problems.join()),
+        /is in another cluster with the same name/.test(problemsIn(cluster)),
       ),
     ),
   );

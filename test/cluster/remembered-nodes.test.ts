@@ -54,7 +54,7 @@ t.test("presence that a site broker retained from before a power cut is ignored"
         cluster.votersReachable > 0 && links.some((link) => link.url === site.url && link.up),
     );
     t.equal(cluster.votersReachable, 1);
-    t.match(cluster, { health: /^no quorum: 1 of 3 voters/, problems: [/ unreachable/] });
+    t.match(cluster, { health: /^no quorum: 1 of 3 voters/, problems: [{ text: / unreachable/ }] });
     const onceItKnowsWhoIsThere = (path: string) =>
       until(path, WAIT_MS, async () => {
         const answer = await third.administer(path);

@@ -8,6 +8,7 @@ import { AgentProcess } from "../harness/agent-process.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { newKeyFile, operate, untilOneKey } from "../harness/key-cluster.ts";
 import { plugIn } from "../harness/plug-in.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 import { eventually, openBus } from "../unit/bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../unit/security/node-with-certificate.ts";
@@ -56,11 +57,8 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
   const status = await third.status();
   t.equal(status.cluster.keys.inUse, before);
   t.equal(status.raft.leader, null);
-  t.match(
-    status.cluster.problems.join(),
-    /another cluster key.*needs a join token.*run `trivet token create`/,
-  );
-  t.notMatch(status.cluster.problems.join(), /trivet recover/);
+  t.match(problemsIn(status.cluster), /another cluster key.*needs a join token.*run `trivet token create`/s);
+  t.notMatch(problemsIn(status.cluster), /trivet recover/);
   t.ok(
     status.links.every(({ up }) => !up),
     "no broker accepts it",
@@ -87,7 +85,7 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
     await untilOneKey([first, second], number + 1);
     // The node may still read the announcement of its removal, before the key changes.
     await again.untilStatus("it knows why", ({ cluster }) =>
-      /This node was removed|another cluster key/.test(cluster.problems.join()),
+      /This node was removed|another cluster key/.test(problemsIn(cluster)),
     );
     t.equal((await first.status()).members.length, 2);
     t.match(await second.execute(["INSERT INTO t VALUES (1)"]), { status: 200 });

@@ -5,6 +5,7 @@ import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { KEY } from "../harness/bundle.ts";
 import { plugIn } from "../harness/plug-in.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { openTestBus } from "../unit/bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../unit/security/node-with-certificate.ts";
 
@@ -35,9 +36,7 @@ t.test("a node keeps its data if the claimed successor of its cluster does not r
     ...{ clusterId: newSuccessorId(cluster.id ?? "", random), role: "voter" },
     ...{ raft: { term: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
   });
-  await agent.untilStatus("it has seen the claim", ({ cluster: { problems } }) =>
-    problems.join().includes("old tale"),
-  );
+  await agent.untilStatus("it has seen the claim", ({ cluster }) => problemsIn(cluster).includes("old tale"));
   await delay(SEVERAL_TICKS_MS);
   t.equal((await agent.status()).cluster.id, cluster.id);
   t.strictSame(await agent.rows("SELECT x FROM t"), [[1]]);

@@ -7,6 +7,7 @@ import type { AgentProcess } from "../harness/agent-process.ts";
 import { BUNDLE } from "../harness/bundle.ts";
 import { newKeyFile, operate } from "../harness/key-cluster.ts";
 import { type PlugInOptions, plugIn } from "../harness/plug-in.ts";
+import { problemsIn } from "../harness/problems.ts";
 import { runTrivet } from "../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 
@@ -95,7 +96,7 @@ t.test("status --check fails for three boxes that tolerate no failure", async (t
   c.start();
   for (const agent of [a, b, c]) {
     await agent.untilStatus("it counts three nodes", ({ cluster }) =>
-      /has 3 nodes/.test(cluster.problems.join()),
+      /has 3 nodes/.test(problemsIn(cluster)),
     );
     t.match(await check(agent), { code: 3, stdout: /^degraded: 1 of 1 voter/ });
   }

@@ -69,7 +69,9 @@ export const statusCommand: Command = {
     const { cluster, raft } = await firstStatus(await resolveClusterApis(args));
     return {
       columns: ["HEALTH", "LEADER", "PROBLEMS"],
-      values: [[cluster.health, raft.leader?.name ?? "-", cluster.problems.join(" ")]],
+      values: [
+        [cluster.health, raft.leader?.name ?? "-", cluster.problems.map(({ text }) => text).join(" ")],
+      ],
     };
   },
 };

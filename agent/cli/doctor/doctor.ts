@@ -2,6 +2,7 @@ import { execFile } from "node:child_process";
 import { machine, release, type } from "node:os";
 import { promisify } from "node:util";
 import { LiveSettings } from "../../core/startup/live-settings.ts";
+import { count } from "../../platform/count.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -59,8 +60,8 @@ const [RESULT_WIDTH, CHECK_WIDTH] = [9, 11];
 
 /** Prints one line for each finding, and the totals. Returns the exit code. */
 export function printFindings(args: ParsedArguments, findings: readonly NamedFinding[]): number {
-  const count = (wanted: string): number => findings.filter(({ result }) => result === wanted).length;
-  const problems = count("problem");
+  const total = (wanted: string): number => findings.filter(({ result }) => result === wanted).length;
+  const problems = total("problem");
   const lines = [
     ...withPointers(
       findings.map(({ result, check, text, id }) => ({
@@ -70,7 +71,7 @@ export function printFindings(args: ParsedArguments, findings: readonly NamedFin
       RESULT_WIDTH + CHECK_WIDTH,
     ),
     "",
-    `${problems} ${problems === 1 ? "problem" : "problems"}, ${count("ok")} ok, ${count("skipped")} skipped.`,
+    `${count(problems, "problem")}, ${total("ok")} ok, ${total("skipped")} skipped.`,
   ];
   const linked = findings.map((finding) => ({ ...finding, see: finding.id && installedEntryOf(finding.id) }));
   printResult(args, { problems, findings: linked }, lines.join("\n"));

@@ -2,10 +2,11 @@ import type { LinkStatus } from "../../core/bus/open-broker-client.ts";
 import type { Settings } from "../../core/config/settings.ts";
 import type { AgentScore } from "../../core/membership/view/agent-status.ts";
 import { describeHealth } from "../../core/membership/view/health.ts";
-import { clusterProblems, type ProblemId, problemsOf } from "../../core/membership/view/problems.ts";
+import { type ProblemId, problemsOf } from "../../core/membership/view/problems.ts";
 import { type Measures, NOTHING_MEASURED } from "../../core/placement/measure/measures.ts";
 import { describeBytes } from "../../core/placement/score.ts";
 import { voteObstacles } from "../../core/placement/score-note.ts";
+import { listProblems } from "../../services/reports.ts";
 import type { StatusResponse } from "../format-status.ts";
 
 /** Pure functions that turn the measurements of `trivet doctor` into findings. */
@@ -28,8 +29,12 @@ export function problemsOr(problems: readonly string[], otherwise: Finding): Fin
   return problems.length > 0 ? problems.map(problem) : [otherwise];
 }
 
+/** Steps of the setup that may wait. A single box works without a cluster key, for example. */
+const NO_FAULTS: readonly ProblemId[] = ["a-node-has-no-cluster-key", "kubernetes-needs-a-setup-step"];
+
 /** Returns one finding for each problem that `trivet status` reports. */
-export function diagnoseCluster({ cluster, members, kubernetes, failover }: StatusResponse): Finding[] {
+export function diagnoseCluster(status: StatusResponse): Finding[] {
+  const { cluster, members, kubernetes } = status;
   // `cluster.problems` lists unreachable voters but not unreachable learners.
   const lost = members.filter(({ reachable, role }) => !reachable && role === "learner");
   const problems = [
@@ -37,17 +42,15 @@ export function diagnoseCluster({ cluster, members, kubernetes, failover }: Stat
       "the-cluster-is-not-ready",
       cluster.health.startsWith("HA: ") ? [] : [`${cluster.health}.`],
     ),
-    // A missing cluster key is not a problem here, because a single box works without one.
-    ...clusterProblems(cluster).filter(({ id }) => id !== "a-node-has-no-cluster-key"),
     ...problemsOf(
       "a-node-is-unreachable",
       lost.map(({ name, nodeId }) => `${name || nodeId} is unreachable.`),
     ),
-    ...problemsOf("failover-does-not-work", failover?.problems),
-    ...problemsOf("kubernetes-is-not-healthy", [
-      ...(kubernetes?.isWell === false ? [`Kubernetes: ${kubernetes.health}. Run \`trivet status\`.`] : []),
-      ...(kubernetes?.problems ?? []),
-    ]),
+    ...problemsOf(
+      "kubernetes-is-not-healthy",
+      kubernetes?.isWell === false ? [`Kubernetes: ${kubernetes.health}. Run \`trivet status\`.`] : [],
+    ),
+    ...listProblems(cluster, status).filter(({ id }) => !NO_FAULTS.includes(id)),
   ];
   if (problems.length === 0) return [ok(describeHealth(cluster))];
   return problems.map(({ id, text }) => ({ ...problem(text), id }));

@@ -1,3 +1,4 @@
+import { count } from "../../platform/count.ts";
 import type { Measures } from "./measure/measures.ts";
 
 /**
@@ -235,7 +236,7 @@ function betweenFailuresMs({ runningMs, uncleanRestarts, lostLinks }: Measures):
 function describeUptime(measures: Measures): string {
   const { runningMs, uncleanRestarts, lostLinks } = measures;
   const parts = [`up ${describeSpan(runningMs ?? 0)}`];
-  if (uncleanRestarts) parts.push(`${uncleanRestarts} ${uncleanRestarts === 1 ? "failure" : "failures"}`);
+  if (uncleanRestarts) parts.push(count(uncleanRestarts, "failure"));
   if (lostLinks) parts.push(`disconnected ${lostLinks === 1 ? "once" : `${lostLinks} times`}`);
   return `${describeSpan(betweenFailuresMs(measures) ?? 0)} (${parts.join(", ")})`;
 }

@@ -13,7 +13,7 @@ import { isLoopbackHost, plainName } from "../config/setting-kind.ts";
 import { Discovery } from "../discovery/discovery.ts";
 import { servedNetworks } from "../discovery/served-networks.ts";
 import { isOtherThan } from "../membership/cluster-merge.ts";
-import { ClusterNodes, watchClusterNodes } from "../membership/controller/cluster-nodes.ts";
+import { watchClusterNodes } from "../membership/controller/cluster-nodes.ts";
 import { maybeFollowToken } from "../membership/controller/end-cluster.ts";
 import { DataDirectory } from "../membership/data/data-directory.ts";
 import { Membership } from "../membership/lifecycle/membership.ts";
@@ -230,9 +230,10 @@ export function openMembership(
     scope: scope.child(),
   });
 
-  const nodes = new ClusterNodes(membership.objects);
+  const { objects } = membership;
+  const clusterId = () => data.clusterId;
   const members = () => membership.status().members;
-  watchClusterNodes({ nodes, members, scope: scope.child(), logger }, (names) => {
+  watchClusterNodes({ objects, clusterId, members, scope: scope.child(), logger }, (names) => {
     for (const [nodeId, name] of names) if (name !== "") nodeNames.set(nodeId, name);
     discovery.setMembers(new Set(names.keys()));
     membership.names = names;

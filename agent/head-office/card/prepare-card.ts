@@ -6,6 +6,7 @@ import { readClusterKey } from "../../cli/agent-settings.ts";
 import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
+import { count } from "../../platform/count.ts";
 import { printable } from "../../platform/text-table.ts";
 import { NODE_NAME } from "../../services/kubernetes/box-spec.ts";
 import { formatYaml } from "../fleet/document-file.ts";
@@ -88,8 +89,7 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     [STATUS]: NEW_STATUS,
   });
   if (packages !== null) await copyPackages(packages, join(card.path, PACKAGES));
-  const keys =
-    sshKeys === null ? "" : `, with ${sshKeys.length} SSH ${sshKeys.length === 1 ? "key" : "keys"}`;
+  const keys = sshKeys === null ? "" : `, with ${count(sshKeys.length, "SSH key")}`;
   const lines = [
     `Prepared the card for ${name}${site === null ? "" : ` at site ${site}`}${keys}.`,
     "Eject it, and boot the box from it. Until then, anyone who has the card can read its secrets.",

@@ -1,3 +1,4 @@
+import { count } from "../../platform/count.ts";
 import { drawTable, printable } from "../../platform/text-table.ts";
 import { ARCHITECTURES } from "../../services/fleet/artifact-policy.ts";
 import {
@@ -107,7 +108,7 @@ export function describeChanges(changes: readonly PlannedChange[], sites: number
   const more = groups.size > rows.length ? [`and ${groups.size - rows.length} more: see --json`] : [];
   const table = rows.length === 0 ? [] : [...drawTable(columns, rows), ...more];
   const changed = new Set(changes.map(({ site }) => site)).size;
-  return [...table, `${changed} of ${sites} ${sites === 1 ? "site" : "sites"} affected.`].join("\n");
+  return [...table, `${changed} of ${count(sites, "site")} affected.`].join("\n");
 }
 
 function shorten(text: string): string {

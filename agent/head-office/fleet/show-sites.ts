@@ -2,6 +2,7 @@ import { getApi, parseResponse } from "../../cli/api-client.ts";
 import { resolveApis } from "../../cli/api-flags.ts";
 import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
 import { describeSoftware, fleetLines } from "../../cli/format-status.ts";
+import { count } from "../../platform/count.ts";
 import { drawTable, printable } from "../../platform/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
@@ -168,14 +169,14 @@ function formatDetails(site: SiteStatus): readonly string[] {
 }
 
 function formatSummary(sites: readonly SiteStatus[], newest: number | undefined): string {
-  const count = (member: "health" | "state", values: readonly string[]): string =>
+  const tally = (member: "health" | "state", values: readonly string[]): string =>
     values
       .map((value) => `${sites.filter((site) => site[member] === value).length} ${value}`)
       .filter((text) => !text.startsWith("0 "))
       .join(", ");
-  const total = `${sites.length} ${sites.length === 1 ? "site" : "sites"}`;
+  const total = count(sites.length, "site");
   const subject = newest === undefined ? "State" : `Version ${newest}`;
-  return `${total}: ${count("health", CONDITIONS)}. ${subject}: ${count("state", STATES)}.`;
+  return `${total}: ${tally("health", CONDITIONS)}. ${subject}: ${tally("state", STATES)}.`;
 }
 
 function showProgress(responded: number, online: number): void {

@@ -38,6 +38,7 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
     plugIn(spare);
     await till.during(office.until("--site 0421 status", /^HA: yes, 3 of 3/));
     t.equal(await untilOneKey([one, two, spare], 1), 1, "the key has not changed");
+    await office.until("fleet status 0421", /^health +ok$.*^boxes +3$/ms);
   });
 
   await step("`card` notices that the site has changed its key", async (t) => {

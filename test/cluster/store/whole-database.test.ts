@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import t, { type Test } from "tap";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
+import { sessionIdOf } from "../../../agent/core/store/data/types.ts";
 import { splitStatements } from "../../../agent/core/store/sql/sql-shape.ts";
 import { tokenizeSql } from "../../../agent/core/store/sql/sql-tokens.ts";
 import { prepareLoad, readChunks } from "../../../agent/core/store/worker/prepare-load.ts";
@@ -388,30 +389,32 @@ t.test("a load cancels another unfinished load", async (t) => {
   t.strictSame(await node.rows("SELECT a FROM t"), [[1]]);
 });
 
-t.test(
-  "the chunks of an interrupted restore are removed by the next one, or after ten minutes",
-  async (t) => {
-    const node = await createNode(t);
-    const begin = async (bytes: number): Promise<CommandResult> => {
-      const id = node.store.applied.index + 1;
-      await node.applyNext(sessionEntry);
-      return node.applyNext(loadEntry(id, 1, new Uint8Array(bytes)));
-    };
-    const chunksAfter = async (minutes: number): Promise<unknown> => {
-      await node.applyNext((index) =>
-        commandEntry(index, {
-          kind: "open-session",
-          owner: "client",
-          timeMs: timeOf(index) + minutes * 60_000,
-        }),
-      );
-      return node.rows(CHUNKS_LEFT);
-    };
-    await begin(100_000);
-    t.match(await begin(9), [{ rowsAffected: 100_000 }], "the sender learns how much space is free again");
-    t.strictSame([await chunksAfter(9), await chunksAfter(11)], [[[1]], [[0]]]);
-  },
-);
+for (const owner of ["client", "node"] as const)
+  t.test(
+    `the chunks of a ${owner}'s interrupted restore are removed by the next one, or after ten minutes`,
+    async (t) => {
+      const node = await createNode(t);
+      const begin = async (bytes: number): Promise<CommandResult> => {
+        const index = node.store.applied.index + 1;
+        const open = { kind: "open-session", owner, timeMs: timeOf(index) } as const;
+        await node.applyNext(() => commandEntry(index, open));
+        return node.applyNext(loadEntry(sessionIdOf(open, index), 1, new Uint8Array(bytes)));
+      };
+      const chunksAfter = async (minutes: number): Promise<unknown> => {
+        await node.applyNext((index) =>
+          commandEntry(index, {
+            kind: "open-session",
+            owner: "client",
+            timeMs: timeOf(index) + minutes * 60_000,
+          }),
+        );
+        return node.rows(CHUNKS_LEFT);
+      };
+      await begin(100_000);
+      t.match(await begin(9), [{ rowsAffected: 100_000 }], "the sender learns how much space is free again");
+      t.strictSame([await chunksAfter(9), await chunksAfter(11)], [[[1]], [[0]]]);
+    },
+  );
 
 t.test("a restore ends the snapshot that reads the old file", async (t) => {
   const path = await temporaryPath(t);

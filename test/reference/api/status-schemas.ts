@@ -8,13 +8,13 @@ import {
 } from "../../../agent/core/membership/view/agent-status.ts";
 import type { JournalEvent } from "../../../agent/core/membership/view/journal.ts";
 import type { NodeSummary } from "../../../agent/core/membership/view/node-summaries.ts";
-import { PROBLEM_IDS } from "../../../agent/core/membership/view/problems.ts";
-import type { StreamReport } from "../../../agent/services/cluster-stream.ts";
+import { PROBLEM_IDS, type Problem } from "../../../agent/core/membership/view/problems.ts";
 import type { DevicesReport } from "../../../agent/services/devices/device-broker.ts";
 import type { FailoverReport } from "../../../agent/services/failover/failover.ts";
 import type { FleetStatus } from "../../../agent/services/fleet/site/fleet-service.ts";
 import { PROGRAMS } from "../../../agent/services/kubernetes/box-spec.ts";
 import type { BoxReport, KubernetesReport } from "../../../agent/services/kubernetes/report.ts";
+import type { StreamReport } from "../../../agent/services/stream-report.ts";
 import type { UpdateReport } from "../../../agent/services/update/report.ts";
 import { NOTE, REPORT_FIELDS } from "./report-schema.ts";
 import {
@@ -73,8 +73,13 @@ const CLUSTER = named(
     name: text("The cluster's name."),
     id: nullable(text("The cluster's id, or null until the node belongs to a cluster.")),
     health: text("A one-line summary for a person."),
-    problems: texts("The cluster's problems, each with its remedy. They include the node's `conditions`."),
-    problemIds: list("The kind of each entry in `problems`, in the same order.", PROBLEM_ID),
+    problems: list(
+      "The cluster's problems. They include the node's `conditions`.",
+      object<Problem>("A problem.", {
+        id: PROBLEM_ID,
+        text: text("A message for a person, with the remedy."),
+      }),
+    ),
     voters: integer("The number of voters."),
     votersReachable: integer("The number of reachable voters."),
     failuresTolerated: integer(

@@ -20,7 +20,6 @@ export function sampleStatus(): AgentStatus {
       id: "c1",
       health: "HA: yes, 3 of 3 voters, tolerates 1 more failure",
       problems: [],
-      problemIds: [],
       voters: 3,
       votersReachable: 3,
       failuresTolerated: 1,

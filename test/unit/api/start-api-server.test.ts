@@ -62,6 +62,7 @@ t.test("the API rejects a bad request with a code, a message and the right statu
     ["/db/execute", "", 400, "malformed-json", /column 1/],
     ["/db/execute", '{"a": 1}', 400, "wrong-shape", /array of statements/],
     ["/db/execute?session=7", '["SELECT 1"]', 400, "bad-parameter", /together/],
+    ["/db/execute?session=-7&sequence=1", '["SELECT 1"]', 400, "bad-parameter", /session/],
     ["/db/execute?session=7&sequence=0", '["SELECT 1"]', 400, "bad-parameter", /at least 1\./],
     ["/db/query?level=best", '["SELECT 1"]', 400, "bad-parameter", /none, weak, linearizable, strong/],
     ["/db/query?timeout=2h", '["SELECT 1"]', 400, "bad-parameter", /60000ms/],

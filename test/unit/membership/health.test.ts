@@ -112,8 +112,7 @@ for (const {
       isFull: full,
       cutOff: null,
     });
-    const problems = health.problems.map(({ text }) => text);
-    t.equal(describeHealth({ ...health, problems }), `${says}.`);
+    t.equal(describeHealth(health), `${says}.`);
     t.equal(health.failuresTolerated, tolerates);
     t.equal(health.voters, up.length + down.length);
     t.equal(health.votersReachable, up.length);

@@ -10,6 +10,7 @@ import type { ReplicaStatus } from "../../../agent/core/replica/member/replica-s
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { SQL_MEMORY_BYTES } from "../../../agent/core/replica/proposal.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { problemsIn } from "../../harness/problems.ts";
 
 const [A, B, C] = ["a".repeat(32), "b".repeat(32), "c".repeat(32)] as const;
 const voters = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001"));
@@ -128,7 +129,7 @@ t.test("buildStatus() does not count a node that came back as a new member: its 
     votersReachable: 2,
     failuresTolerated: 0,
     health: /^degraded: 2 of 3 voters/,
-    problems: ["name-c is unreachable"],
+    problems: [{ text: "name-c is unreachable" }],
   });
 });
 
@@ -156,7 +157,7 @@ t.test("buildStatus() counts both sets while the voters are being changed", asyn
   t.match(joint.cluster, {
     ...{ voters: 3, votersReachable: 1, failuresTolerated: -1 },
     health: "no quorum: 1 of 3 voters; a membership change is in progress",
-    problems: ["name-c and name-d are unreachable", /trivet recover/],
+    problems: [{ text: "name-c and name-d are unreachable" }, { text: /trivet recover/ }],
   });
 });
 
@@ -165,7 +166,7 @@ t.test("buildStatus() says what is missing without a quorum, and before there is
   t.match(alone.cluster, {
     failuresTolerated: -1,
     health: /^no quorum: 1 of 3 voters$/,
-    problems: ["name-b and cccccccc are unreachable"],
+    problems: [{ text: "name-b and cccccccc are unreachable" }],
   });
   const restarted = { ...input([]), uptimeMs: 40_000, names: new Map([[B, "shop-2"]]) };
   t.match(
@@ -201,7 +202,7 @@ t.test("buildStatus() does not count a voter that could not take over", async (t
     ...input([peer(B, b), peer(C, c)]),
     conditions: [{ code: "stuck", text: "it is" }],
   });
-  t.match(own.cluster, { failuresTolerated: 0, health: /^degraded: /, problems: ["it is"] });
+  t.match(own.cluster, { failuresTolerated: 0, health: /^degraded: /, problems: [{ text: "it is" }] });
   const full = buildStatus({
     ...input([peer(B, b), peer(C, c)]),
     conditions: [{ code: "disk-low", text: "so" }],
@@ -268,7 +269,7 @@ t.test("findConditions() reports a wrong clock, which does not stop a node from 
   });
   t.match(cluster, {
     health: /^HA: yes, 3 of 3 voters, tolerates 1 more failure$/,
-    problems: [/^This node's clock/],
+    problems: [{ text: /^This node's clock/ }],
   });
   t.equal(unready.leader, null);
 });
@@ -277,7 +278,7 @@ t.test("buildStatus() names nodes that are unreachable because their cluster key
   const keyMismatches = ["1", "2", "3", "4"].map((digit) => digit.repeat(32));
   const { health, problems } = buildStatus({ ...input([peer(B, b), peer(C, c)]), keyMismatches }).cluster;
   t.match(health, /^HA: yes/);
-  t.match(problems, [/11111111, 22222222, 33333333 and 1 more: .* another cluster key/]);
+  t.match(problems, [{ text: /11111111, 22222222, 33333333 and 1 more: .* another cluster key/ }]);
 });
 
 t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
@@ -340,9 +341,12 @@ t.test("buildStatus() reports the problems of this node and of others", async (t
   const conditions = [{ code: "damaged", text: "a bit flipped" }] as const;
   const status = buildStatus({ ...input([[B, sick], peer(C, c)]), conditions });
   t.strictSame(status.node.conditions, ["a bit flipped"]);
-  t.strictSame(status.cluster.problems, ["a bit flipped", "name-b is low on disk space."]);
+  t.strictSame(status.cluster.problems, [
+    { id: "data-is-corrupt", text: "a bit flipped" },
+    { id: "a-disk-is-full", text: "name-b is low on disk space." },
+  ]);
   t.notMatch(
-    buildStatus(input([[B, gone], peer(C, c)])).cluster.problems.join(),
+    problemsIn(buildStatus(input([[B, gone], peer(C, c)])).cluster),
     /disk/,
     "the earlier problems of a node that is down are not shown",
   );
@@ -544,7 +548,7 @@ t.test(
       raft: { role: "spare", leader: null },
       cluster: {
         health: /^no quorum: 0 of 2 voters/,
-        problems: ["name-b and name-c are unreachable"],
+        problems: [{ text: "name-b and name-c are unreachable" }],
         votersReachable: 0,
       },
       unready: { leader: /^is missing/, store: "has no data, and no replica is reachable" },

@@ -1,6 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import { bool, int, json, lenientObject, text } from "../../../platform/codec.ts";
-import { isTrivetError } from "../../../platform/trivet-error.ts";
+import { ObjectMirror } from "../../replica/object-mirror.ts";
 import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { revokeNode } from "../../security/keys/join-tokens.ts";
 import type { ObjectKey, ObjectWrite, StoredObject } from "../../store/data/objects.ts";
@@ -115,39 +115,27 @@ function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
   return { nodeId, revision, ...(NODE_BODY.tryDecode(body) ?? UNKNOWN_NODE) };
 }
 
-/** How often to read the node list. The list rarely changes, and a stale copy only delays the search for missing nodes. */
-const READ_MS = 60_000;
-/** The shorter interval that applies until this node has joined a cluster and has read the node list. */
-const RETRY_MS = 5_000;
-
 interface WatchClusterNodesOptions extends Pick<Context, "scope" | "logger"> {
-  readonly nodes: Pick<ClusterNodes, "list">;
+  readonly objects: Pick<ObjectsService, "list" | "changes">;
+  readonly clusterId: () => string | null;
   /** Returns the members that have a replica. With manual placement there are no node records, so only these nodes are reported. */
   readonly members: () => readonly Pick<MemberStatus, "nodeId">[];
 }
 
-/** Periodically calls `report` with the cluster's nodes, as a map from ID to name (empty if not recorded). Works without a quorum. */
+/**
+ * Calls `report` with the cluster's nodes, as a map from ID to name (empty if not recorded), whenever they may have changed. Works without
+ * a quorum.
+ */
 export function watchClusterNodes(
-  { nodes, members, scope, logger }: WatchClusterNodesOptions,
+  { members, ...options }: WatchClusterNodesOptions,
   report: (names: ReadonlyMap<string, string>) => void,
 ): void {
-  const onError = (reason: unknown): null => {
-    logger.log(isTrivetError(reason) ? "debug" : "error", "Failed to read the cluster's node list.", {
-      reason,
-    });
-    return null;
-  };
-  const refresh = async (): Promise<number> => {
-    const recorded = await nodes.list().catch(onError);
-    // If nothing could be read, the last report still holds.
-    if (recorded === null || scope.isClosed) return RETRY_MS;
+  const records = new ObjectMirror({ ...options, kind: NODE_KIND, limit: LISTING.limit, read: nodeOf });
+  records.onChanged(() => {
     const names = new Map(members().map(({ nodeId }) => [nodeId, ""]));
-    for (const { nodeId, name } of recorded) names.set(nodeId, name);
-    if (names.size === 0) return RETRY_MS;
-    report(names);
-    return READ_MS;
-  };
-  scope.every(READ_MS, refresh, "now");
+    for (const { nodeId, name } of records.all?.values() ?? []) names.set(nodeId, name);
+    if (names.size > 0) report(names);
+  });
 }
 
 /** A non-voting node that is offline for this long is removed from the cluster. It can join again if it returns. */

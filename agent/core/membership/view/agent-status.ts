@@ -1,7 +1,7 @@
 import type { LinkStatus } from "../../bus/open-broker-client.ts";
 import type { ScoreReport } from "../../placement/score-note.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
-import type { ProblemId } from "./problems.ts";
+import type { Problem } from "./problems.ts";
 
 /** The response of `/status`. It is built from local knowledge, so it never waits for the cluster. */
 export interface AgentStatus {
@@ -28,10 +28,8 @@ export interface AgentStatus {
     readonly id: string | null;
     /** A one-line summary, such as "HA: yes, 3 of 3 voters, tolerates 1 more failure". */
     readonly health: string;
-    /** The cluster's problems and their remedies, one line each. Includes `node.conditions`. */
-    readonly problems: readonly string[];
-    /** The kind of each line in `problems`, in the same order. */
-    readonly problemIds: readonly ProblemId[];
+    /** The cluster's problems and their remedies. Includes `node.conditions`. */
+    readonly problems: readonly Problem[];
     /** During a membership change there are two voter sets. `voters` and `votersReachable` then describe the less healthy set. */
     readonly voters: number;
     readonly votersReachable: number;

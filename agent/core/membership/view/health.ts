@@ -74,7 +74,7 @@ export function describeHealth({
   health,
   problems,
 }: Pick<AgentStatus["cluster"], "health" | "problems">): string {
-  return [`${health}.`, ...problems].join(" ");
+  return [`${health}.`, ...problems.map(({ text }) => text)].join(" ");
 }
 
 function more(failures: number): string {

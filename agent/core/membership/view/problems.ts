@@ -69,17 +69,6 @@ export function problemsOf(id: ProblemId, texts: readonly string[] = []): Proble
   return texts.map((text) => ({ id, text }));
 }
 
-/** Pairs the two lists in `AgentStatus.cluster`. */
-export function clusterProblems({
-  problems,
-  problemIds = [],
-}: {
-  readonly problems: readonly string[];
-  readonly problemIds?: readonly ProblemId[];
-}): Problem[] {
-  return problems.map((text, nth) => ({ id: problemIds[nth] ?? "the-cluster-is-not-ready", text }));
-}
-
 /** Returns the address of a problem's entry. `docs` is the directory that holds the documentation. */
 export function entryOf(id: ProblemId, docs = "docs"): string {
   return `${docs}/troubleshooting.md#${id}`;

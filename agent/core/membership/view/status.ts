@@ -83,12 +83,7 @@ export function buildStatus(known: StatusInput): AgentStatus {
   const health = announced === null ? clusterHealth(input, members) : votersHealth(input, announced, members);
   const suffix = announced === null ? "" : "; this node holds no data and forwards requests";
   const problems = listProblems(input, health, members);
-  const cluster = {
-    ...health,
-    health: health.health + suffix,
-    problems: problems.map(({ text }) => text),
-    problemIds: problems.map(({ id }) => id),
-  };
+  const cluster = { ...health, health: health.health + suffix, problems };
   const leader = leaderStatus(replica?.leader ?? null, members);
   return {
     version,

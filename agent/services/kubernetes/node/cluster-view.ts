@@ -1,4 +1,5 @@
 import { bool, lenientList, lenientObject, list, literal, text, uint } from "../../../platform/codec.ts";
+import { count } from "../../../platform/count.ts";
 import type { MetricsText, Sample } from "../../../platform/metrics-text.ts";
 import type { Outage, Takeovers } from "../../failover/lease.ts";
 import type { PodId } from "../../failover/records.ts";
@@ -107,7 +108,7 @@ export function buildReport(
   const ready = boxes.filter(({ isReady }) => isReady).length;
   const pods = boxes.reduce((sum, box) => sum + box.pods, 0);
   const isControlled = boxes.some(({ running }) => CONTROLLERS.every((name) => running.includes(name)));
-  const counts = `${ready} of ${boxes.length} nodes ready, ${pods} ${pods === 1 ? "pod" : "pods"}`;
+  const counts = `${ready} of ${boxes.length} nodes ready, ${count(pods, "pod")}`;
   return {
     health: isControlled ? counts : `${counts}; no box is running the controllers`,
     isWell: isControlled && ready === boxes.length && problems.length === 0,
