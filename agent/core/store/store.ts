@@ -47,6 +47,8 @@ export interface DryRunOptions extends StoreQueryOptions {
   readonly limit: DryRunLimit;
   /** Returns how long the dry run has kept other writes waiting. The store cancels the dry run when this reaches `WRITE_WAIT_MS_MAX`. */
   readonly blockedMs: () => number;
+  /** True if the deadline of the write at this position has passed. The store does not let a late write hold up the others. */
+  readonly isLate: (nth: number) => boolean;
 }
 
 export interface DryRunResult {

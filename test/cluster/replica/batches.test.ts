@@ -117,6 +117,17 @@ for (const [role, node] of Object.entries({ leader, follower })) {
     t.equal(await patient, "changed");
     t.strictSame(await takeRows(), [1, 2]);
   });
+
+  t.test(`at the ${role}, an endless write holds up the others only until its own deadline`, async (t) => {
+    const endless =
+      "INSERT INTO t WITH RECURSIVE n (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n";
+    const dryRuns = t.capture(leader.store, "dryRun", leader.store.dryRun);
+    const outcomes = await Promise.all([run(node, insert(1)), run(node, endless, 300), run(node, insert(2))]);
+    t.match(outcomes, ["changed", /^(timeout|store-busy|too-expensive)$/, "changed"]);
+    const results = await Promise.all(dryRuns().map((call) => ("returned" in call ? call.returned : null)));
+    t.notMatch(results.map((result) => String(result?.error)).join(), /blocking other writes/);
+    t.strictSame(await takeRows(), [1, 2]);
+  });
 }
 
 /** Forwards a write that the follower has not checked, as if it ran another release. */

@@ -186,7 +186,12 @@ export class StoreNode {
 
   dryRunBatch(batch: BatchCommand<SqlWrite>, options: Partial<DryRunSettings> = {}): Promise<DryRunResult> {
     const { timeoutMs = DEADLINE_MS, blockedMs = () => 0, ...limit } = options;
-    return this.store.dryRun([batch], { timeoutMs, blockedMs, limit: { ...DEFAULT_LIMIT, ...limit } });
+    return this.store.dryRun([batch], {
+      timeoutMs,
+      blockedMs,
+      isLate: () => false,
+      limit: { ...DEFAULT_LIMIT, ...limit },
+    });
   }
 
   /** Commits what is applied, without a checkpoint. A dry run that changes the schema has that effect. */

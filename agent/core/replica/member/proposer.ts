@@ -333,6 +333,7 @@ export class Proposer {
       timeoutMs: Math.min(mayBlock ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, remainingMs),
       // An expensive write also blocks the other writes of its own batch.
       blockedMs: () => (mayBlock ? 0 : this.#queue.waitedMs(first.proposal.writes.length > 1 ? null : first)),
+      isLate: (nth) => candidates.flatMap(deadlinesOf)[nth]?.hasPassed === true,
       signal,
     });
     if (error === null) return { passed, error };
@@ -445,6 +446,10 @@ export class Proposer {
     this.#assertLeads(term);
     if (deadline.hasPassed) throw timedOut(null);
   }
+}
+
+function deadlinesOf({ request, writes }: Candidate): readonly Deadline[] {
+  return writes.map((_, nth) => request.proposal.deadlines?.[nth] ?? request.deadline);
 }
 
 /** Returns only the fields that the store needs, because a dry run's commands are copied to its thread. */

@@ -27,8 +27,8 @@ interface WritePlan {
 const ENDING_WORDS =
   /\b(?:attach|begin|commit|detach|drop|end|pragma|release|rename|rollback|savepoint|temp|temporary)\b/i;
 
-/** True if the request cannot be batched with other requests, because its statements may affect them. May give false positives. */
-function mustRunAlone(statements: readonly SqlStatement[]): boolean {
+/** True if a statement may end the request early or affect the others, so that the request needs a plan. May give false positives. */
+function needsPlan(statements: readonly SqlStatement[]): boolean {
   return statements.some(({ sql, expect }) => expect !== undefined || ENDING_WORDS.test(sql));
 }
 
@@ -52,7 +52,7 @@ export function planWrite(
 ): WritePlan {
   if (
     !wantsTransaction &&
-    !mustRunAlone(given) &&
+    !needsPlan(given) &&
     givenChecks.every((check, nth) => needsNoRewrite(check, given[nth]))
   )
     return {

@@ -21,6 +21,7 @@ interface Write {
 /** The deadline of a read or dry run that has not ended. */
 interface Limit {
   readonly options: StoreQueryOptions;
+  readonly isLate: () => boolean;
   dueMs: number;
 }
 
@@ -47,9 +48,9 @@ export class CallTimeouts {
     return this.#limits.size;
   }
 
-  /** Awaits a cancellable call. Cancels it shortly after `timeoutMs` has passed or `signal` is aborted. */
-  async limit<Result>(call: Call<Result>, options: StoreQueryOptions): Promise<Result> {
-    this.#limits.set(call, { options, dueMs: this.#clock.nowMs() + options.timeoutMs });
+  /** Awaits a cancellable call. Cancels it shortly after `timeoutMs` has passed or `signal` is aborted, or once it is slow and `isLate`. */
+  async limit<Result>(call: Call<Result>, options: StoreQueryOptions, isLate = () => false): Promise<Result> {
+    this.#limits.set(call, { options, isLate, dueMs: this.#clock.nowMs() + options.timeoutMs });
     this.#checkSoon();
     try {
       return await call.result;
@@ -78,10 +79,13 @@ export class CallTimeouts {
 
   #check(): void {
     const nowMs = this.#clock.nowMs();
+    const { running } = this.#worker;
     for (const [call, limit] of this.#limits) {
       const { timeoutMs, signal } = limit.options;
       if (nowMs >= limit.dueMs)
         this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
+      else if (running?.call === call && running.ms > SLOW_CALL_MS && limit.isLate())
+        this.#worker.cancel(call, (wasRunning) => timedOut(call, running.ms, wasRunning));
       // Give an aborted call until the next check to finish, because cancelling a running call restarts the worker.
       else if (signal?.aborted === true) limit.dueMs = nowMs;
     }

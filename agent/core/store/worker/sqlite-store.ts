@@ -180,7 +180,7 @@ class SqliteStore extends StoreView implements Store {
     try {
       const call = this.#call("dryRun", { batches, limit: options.limit, started });
       this.#timeouts.prioritize(call, options.blockedMs);
-      await this.#timeouts.limit(call, options);
+      await this.#timeouts.limit(call, options, () => options.isLate(Atomics.load(started, 0)));
       return { passed: Atomics.load(started, 0) + 1, error: null };
     } catch (error) {
       return { passed: Atomics.load(started, 0), error };
