@@ -16,10 +16,10 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
   const deb = makePackage("deb");
   for (const host of machines.hosts) await host.put(deb, "root/trivet.deb");
   await office.download("mosquitto", "nginx");
-  await sh(office, "dpkg-deb --extract /root/trivet.deb /opt/trivet; useradd --create-home ana");
+  await sh(office, "dpkg-deb --extract /root/trivet.deb /; useradd --create-home ana");
   /** Runs a script as an operator who lets no other user read anything. */
   const atDesk = async (script: string): Promise<string> => {
-    const setUp = "umask 077; mkdir -p /home/ana/shop; cd /home/ana/shop; PATH=$PATH:/opt/trivet/usr/bin";
+    const setUp = "umask 077; mkdir -p /home/ana/shop; cd /home/ana/shop";
     return (await office.run("runuser", "--user", "ana", "--", "sh", "-ec", `${setUp}\n${script}`)).trim();
   };
   const install = () => sh(office, "/home/ana/shop/server/install.sh");
