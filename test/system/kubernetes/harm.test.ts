@@ -298,7 +298,7 @@ t.test("no workload takes its box down", async (t) => {
     await one.apply(listOf(podOf("waiting", waiting), workloadOf("DaemonSet", "busy", busy)));
     await one.kubectl("rollout status daemonset/busy");
     const received = async (): Promise<number> =>
-      Number(await two.run(["awk", "/eth0/ { print $2 }", "/proc/net/dev"]));
+      Number(await two.run(["awk", "/^ *eth0:/ { print $2 }", "/proc/net/dev"]));
     const [bytesBefore, startMs] = [await received(), performance.now()];
     execFileSync("cp", [archive, join(one.images, ".shared.tar")]);
     renameSync(join(one.images, ".shared.tar"), join(one.images, "shared.tar"));
