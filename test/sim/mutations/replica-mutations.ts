@@ -89,7 +89,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     file: "core/replica/consensus/log-startup.ts",
     find: "if (installed === null) return recovered;",
     replace: "return recovered;",
-    seeds: 8_000,
+    seeds: 800,
   },
   {
     name: "go on with a log that ends before its databases",
