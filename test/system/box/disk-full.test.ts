@@ -4,7 +4,6 @@ import { join } from "node:path";
 import { type Test, t } from "tap";
 import type { NodeSummary } from "../../../agent/core/membership/view/node-summaries.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { problemsIn } from "../../harness/problems.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { until } from "../../harness/until.ts";
@@ -83,7 +82,7 @@ t.test("one of three disks fills up", async (t) => {
     return raft.leader !== null && raft.leader.name !== small.name ? true : null;
   });
   await second.untilStatus("hears of it", ({ cluster }) =>
-    problemsIn(cluster).includes("n1 is low on disk space."),
+    cluster.problems.some(({ text }) => text === "n1 is low on disk space."),
   );
   for (const agent of cluster.agents) await write(agent);
   await cluster.untilEqual();
