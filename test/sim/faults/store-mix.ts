@@ -13,6 +13,8 @@ export interface StoreFaultMix {
   readonly hangEveryMs: number;
   /** The duration of the pass over the files that opens a snapshot. */
   readonly openMs: number;
+  /** The probability that the process dies between installing a snapshot and syncing the log. Crashes at random times rarely hit that gap. */
+  readonly diesAfterInstallRate: number;
 }
 
 export function drawStoreFaultMix(random: SimRandom): StoreFaultMix {
@@ -28,5 +30,6 @@ export function drawStoreFaultMix(random: SimRandom): StoreFaultMix {
     slowestFactor: maybe(0.4, 3, 100),
     hangEveryMs: random.isTrue(0.25) ? random.magnitude(3_000, 30_000) : Number.POSITIVE_INFINITY,
     openMs: maybe(0.3, 500, 20_000),
+    diesAfterInstallRate: maybe(0.15, 0.1, 0.6),
   };
 }

@@ -203,7 +203,10 @@ export class SimStorage implements DamagedData {
       results: machine.results,
       work: this.#openWork(),
       readOver: (onProgress) => this.#readOver(onProgress),
-      onInstalled: installed,
+      onInstalled: (position) => {
+        installed(position);
+        this.#maybeDieBeforeLogSync();
+      },
       onApplied: (entry, file, effect) => {
         if (watch.hasForked) return;
         watch.applied(memberId, entry, effect);
@@ -213,6 +216,16 @@ export class SimStorage implements DamagedData {
         else env.stream.applied(memberId, file.stream);
         values.happened(entry.index, effect.written);
       },
+    });
+  }
+
+  #maybeDieBeforeLogSync(): void {
+    const { machine, isAlive } = this.#options;
+    const { world, mix, streamOf, isFaultPhase } = machine.env;
+    const random = streamOf("crashes after installs");
+    if (!random.isTrue(mix.storeFaults.diesAfterInstallRate)) return;
+    world.at(mix.disk.syncMs * random.float(), machine.number, () => {
+      if (isAlive() && isFaultPhase()) machine.crash({ isPowerCut: random.isTrue(mix.process.powerCutRate) });
     });
   }
 
