@@ -1,14 +1,30 @@
 import { t } from "tap";
 import { redact } from "../../../agent/cli/doctor/doctor.ts";
 import {
+  diagnoseCluster,
   diagnoseDisk,
   diagnoseDownLink,
   diagnoseKernel,
   diagnoseMulticast,
   diagnoseProbes,
 } from "../../../agent/cli/doctor/findings.ts";
+import { sampleStatus } from "../api/sample-status.ts";
 
 // Faults that a test cannot cause. test/system/network/doctor.test.ts has the real ones.
+
+t.test("diagnoseCluster() reports the problems of the stream and of devices, too", async (t) => {
+  t.match(diagnoseCluster(sampleStatus()), [{ result: "ok" }]);
+  const sizes = { first: 1, last: 1, bytes: 0, unsentBytes: 0, limitBytes: 1 };
+  const findings = diagnoseCluster({
+    ...sampleStatus(),
+    stream: { ...sizes, captured: [], missing: ["sale"], behind: null },
+    devices: { url: "mqtt://127.0.0.1:1883", clients: 0, problems: ["too many"] },
+  });
+  t.strictSame(
+    findings.map(({ result, id }) => `${result} ${id}`),
+    ["problem the-stream-misses-changes", "problem devices-reach-a-limit"],
+  );
+});
 
 t.test("diagnoseKernel() distinguishes a missing module from one that it cannot look up", async (t) => {
   const kernel = { release: "6.1.0-rpi7", loaded: ["overlay", "bridge", "nf_tables", "nf_conntrack"] };

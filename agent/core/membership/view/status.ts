@@ -82,7 +82,7 @@ export function buildStatus(known: StatusInput): AgentStatus {
   const { replica } = input;
   const health = announced === null ? clusterHealth(input, members) : votersHealth(input, announced, members);
   const suffix = announced === null ? "" : "; this node holds no data and forwards requests";
-  const problems = listProblems(input, health, members);
+  const problems = clusterProblems(input, health, members);
   const cluster = { ...health, health: health.health + suffix, problems };
   const leader = leaderStatus(replica?.leader ?? null, members);
   return {
@@ -140,7 +140,7 @@ export function buildStatus(known: StatusInput): AgentStatus {
 }
 
 /** Returns the problems in `health`, followed by those that do not depend on the number of voters. */
-function listProblems(
+function clusterProblems(
   input: StatusInput,
   health: Health,
   members: readonly MemberStatus[],
