@@ -78,7 +78,9 @@ export class Discovery {
 
   /** Sets the node IDs of the cluster. The addresses of former members are forgotten. */
   setMembers(nodeIds: ReadonlySet<string>): void {
-    this.#known.forget([...this.#members].filter((nodeId) => !nodeIds.has(nodeId)));
+    const former = [...this.#members].filter((nodeId) => !nodeIds.has(nodeId));
+    this.#known.forget(former);
+    this.#mdns?.forget(former);
     this.#members = nodeIds;
     this.#offer();
   }

@@ -82,6 +82,11 @@ export class Mdns {
     return listBrokers(this.#brokers, this.#options.clock.nowMs());
   }
 
+  /** Forgets the brokers of these nodes until they announce themselves again. A box that has lost its power sends no goodbye. */
+  forget(nodeIds: readonly string[]): void {
+    for (const [key, { nodeId }] of this.#brokers) if (nodeIds.includes(nodeId)) this.#brokers.delete(key);
+  }
+
   /** Restarts the queries at the shortest interval. */
   restartQueries(): void {
     this.#queryIntervalMs = QUERY_INTERVAL_MS_MIN;

@@ -4,11 +4,13 @@ import { networkInterfaces } from "node:os";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import t from "tap";
 import { decodeMessage, encodeAnnouncement, QUERY } from "../../../agent/core/discovery/announcement.ts";
+import { Discovery } from "../../../agent/core/discovery/discovery.ts";
 import { Mdns, type MdnsOptions } from "../../../agent/core/discovery/mdns.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
-import { testScope } from "../../harness/test-scope.ts";
+import { MemoryDirectory } from "../../harness/memory-directory.ts";
+import { scopeFor, testContext, testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { nodeIdOf, quietLogger } from "../../unit/bus/bus-fixture.ts";
 import { hear, openLoopback, say, withoutMulticast } from "./loopback-multicast.ts";
@@ -51,6 +53,25 @@ t.test("nodes of one cluster on one machine find each other", { skip }, async (t
   await late.close();
   await Promise.all([untilFound(a, "2"), untilFound(b, "1")]);
   t.strictSame(portsFoundBy(foreign), []);
+});
+
+t.test("Discovery stops trying the announced broker of a node that was removed", { skip }, async (t) => {
+  const silent = await startMdns("a");
+  t.teardown(() => silent.close());
+  let tried: readonly string[] = [];
+  const discovery = await Discovery.open({
+    ...testContext(scopeFor(t)),
+    ...{ mode: "mdns", nodeId: nodeIdOf("b"), cluster, directory: new MemoryDirectory() },
+    bus: {
+      brokerUrl: "mqtt://127.0.0.1:11",
+      peers: () => new Map(),
+      setFoundSeeds: (urls) => (tried = urls),
+    },
+  });
+  discovery.setMembers(new Set([nodeIdOf("a"), nodeIdOf("b")]));
+  await until("its broker is tried", DEADLINE_MS, async () => tried.includes("mqtt://127.0.0.1:10") || null);
+  discovery.setMembers(new Set([nodeIdOf("b")]));
+  t.strictSame(tried, []);
 });
 
 t.test("queries and responses do not flood the network", { skip }, async (t) => {

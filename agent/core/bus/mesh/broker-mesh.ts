@@ -180,7 +180,8 @@ export class BrokerMesh implements BrokerLinkOwner {
     broker?.disconnectOutdated(members);
     // A non-member's key may now be invalid. Force a new TLS handshake with its broker, or that broker would keep getting our presence.
     for (const link of this.#links.values())
-      if (link.nodeId !== null && !members.includes(link.nodeId)) link.break("the cluster key was rotated");
+      if (link.nodeId !== null && !members.includes(link.nodeId))
+        link.break("the node is not in the cluster");
     for (const nodeId of revoked)
       for (const name of peers.brokersOf(nodeId)) peers.forgetStatement(name, nodeId, clock.nowMs());
     // With the new keys, retry the presence messages that could not be decrypted and the brokers that refused this node.
