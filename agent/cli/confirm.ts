@@ -6,7 +6,10 @@ import type { ApiAddress } from "./api-flags.ts";
 import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 import { parseStatus } from "./fetch-status.ts";
 
-export const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
+export const YES_FLAG: FlagSpec = {
+  name: "yes",
+  doc: "skip the confirmation prompt, which appears only if the input is a terminal",
+};
 
 /**
  * Shows the warning `what`, and asks the user to type the name of the cluster or site. Rejects with `command-failed` on a mismatch. A script
@@ -26,12 +29,13 @@ export async function confirm(
 
 /** True if a person is at the terminal, and has not passed `--yes`. */
 export function canAsk(args: ParsedArguments): boolean {
-  return !args.has("yes") && process.stdin.isTTY && process.stdout.isTTY;
+  return !args.has("yes") && process.stdin.isTTY;
 }
 
 /** Shows the warning `what`, and rejects with `command-failed` unless the user types `name`. */
 export async function askToType(what: string, noun: string, name: string): Promise<void> {
-  const prompt = createInterface({ input: process.stdin, output: process.stdout });
+  // The prompt goes to stderr, so that a person also sees it when the output is redirected.
+  const prompt = createInterface({ input: process.stdin, output: process.stderr });
   try {
     const typed = await prompt.question(`${what}\nType the ${noun} (${printable(name)}) to continue: `);
     if (typed.trim() !== name)

@@ -10,7 +10,7 @@ const MIB = 2 ** 20;
 /** Counts the bytes of a large transfer, and shows them on one line. Prints nothing unless stderr is a terminal. */
 export class Progress {
   readonly #what: string;
-  readonly #isShown: boolean;
+  #isShown: boolean;
   bytes = 0;
   #shownMs = 0;
 
@@ -31,8 +31,10 @@ export class Progress {
     if (this.#isShown) process.stderr.write(`\r\u001b[K${what}`);
   }
 
+  /** Erases the line for good. A transfer that the agent has refused may still report progress afterwards. */
   end(): void {
     this.show("");
+    this.#isShown = false;
   }
 }
 
