@@ -6,8 +6,8 @@ import { printable } from "../platform/text-table.ts";
 /** A checkout and the npm package have the documentation beside `dist/`. The Debian package has it in the system's directory. */
 const PLACES = [join(import.meta.dirname, "../docs"), "/usr/share/doc/trivet/docs"];
 
-/** Returns the address of a problem's entry in the documentation that is installed on this machine. */
-export function installedEntryOf(id: ProblemId): string {
+/** Like `entryOf`, for the documentation that is installed on this machine. */
+export function installedEntryOf(id: ProblemId | null): string {
   const docs = PLACES.find((place) => existsSync(join(place, "troubleshooting.md")));
   return entryOf(id, docs);
 }

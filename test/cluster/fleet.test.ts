@@ -165,7 +165,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     await untilAll(sites, "it stays", ({ seen, state }) => seen.fleet === version && state === "refused");
     await t.rejects(
       fleet("status", "0421"),
-      /exit code 3.*Publish the current document again with --replace/s,
+      /exit code 3.*Publish the current document again with --replace.*See \S+\/troubleshooting\.md/s,
     );
     await fleet("publish", "shop.yaml", "--replace");
     await untilAll(sites, "it is applied again", ({ state }) => state === "applied");

@@ -60,6 +60,8 @@ export function artifactKeyFlag(name: "key" | "artifact-key" = "key"): KeyFlag {
 
 /** Writes a new Ed25519 key to `path`, and its public key to `PATH.pem`. Resolves with the private key. Never overwrites a private key. */
 export async function makeKey(path: string): Promise<KeyObject> {
+  if (existsSync(path))
+    throw new UsageError(`${path} already exists. Move it away first, or choose another name`);
   const { privateKey, publicKey } = generateKeyPairSync("ed25519");
   const pem = privateKey.export({ type: "pkcs8", format: "pem" });
   await writeFile(path, pem, { flag: "wx", mode: SECRET_MODE, flush: true });

@@ -2,6 +2,7 @@ import { getApi, parseResponse } from "../../cli/api-client.ts";
 import { resolveApis } from "../../cli/api-flags.ts";
 import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
 import { describeSoftware, fleetLines } from "../../cli/format-status.ts";
+import { installedEntryOf } from "../../cli/troubleshooting.ts";
 import { count } from "../../platform/count.ts";
 import { drawTable, printable } from "../../platform/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
@@ -165,6 +166,8 @@ function formatDetails(site: SiteStatus): readonly string[] {
     ...(unsentSince ? [line("unsent", `since ${formatTime(unsentSince)}`)] : []),
     ...(lost ? [line("lost", printable(`${lost} messages never reached head office`))] : []),
     ...site.problems.map((problem) => line("problem", printable(problem))),
+    // A report has only the texts of its problems, to keep it small, so this cannot point to single entries.
+    ...(site.problems.length > 0 ? [line("", `See ${installedEntryOf(null)}`)] : []),
   ];
 }
 

@@ -89,7 +89,7 @@ t.test("trivet artifact builds, signs again, and verifies", async (t) => {
   };
   await run("keygen", key);
   await run("keygen", other);
-  t.match(await run("keygen", key), /EEXIST/, "no key is replaced");
+  t.match(await run("keygen", key), /one\.key already exists\. Move it away/, "no key is replaced");
   t.match(
     await run("build", artifact, file, "--name", "app", "--version", "3"),
     /signed by no key \(boxes reject unsigned artifacts\)/,

@@ -69,7 +69,7 @@ export function problemsOf(id: ProblemId, texts: readonly string[] = []): Proble
   return texts.map((text) => ({ id, text }));
 }
 
-/** Returns the address of a problem's entry. `docs` is the directory that holds the documentation. */
-export function entryOf(id: ProblemId, docs = "docs"): string {
-  return `${docs}/troubleshooting.md#${id}`;
+/** Returns the address of a problem's entry, or of the whole page if `id` is null. `docs` is the directory that holds the documentation. */
+export function entryOf(id: ProblemId | null, docs = "docs"): string {
+  return `${docs}/troubleshooting.md${id === null ? "" : `#${id}`}`;
 }
