@@ -40,7 +40,7 @@ import() {
     take console-password /etc/credstore/console-password 600
     take trivet.yaml /etc/trivet/trivet.yaml 644
     take hostname /etc/trivet/hostname 644
-    take artifact-key.pem /etc/trivet/artifact-keys/fleet.pem 644
+    take artifact.key.pem /etc/trivet/artifact-keys/artifact.key.pem 644
     take authorized_keys /root/.ssh/authorized_keys 600
     take network.yaml /etc/trivet/network.yaml 600
     # Raspberry Pi OS rewrites netplan's files at each boot, so a power cut can leave them empty.

@@ -105,7 +105,10 @@ has_recent_node() {
 download() {
     case $from in
     # apt is the only download tool that every one of these systems has.
-    http://* | https://*) /usr/lib/apt/apt-helper -qq -o Acquire::Retries=3 download-file "${from%/}/$1" "$packages/$1" ;;
+    http://* | https://*)
+        /usr/lib/apt/apt-helper -qq -o Acquire::Retries=3 download-file "${from%/}/$1" "$incoming/$1" &&
+            cp -- "$incoming/$1" "$packages" && rm -- "$incoming/$1"
+        ;;
     *) cp -- "$from/$1" "$packages" ;;
     esac || refuse "Cannot get $1 from $from.${2:+ $2}"
 }
@@ -147,9 +150,12 @@ main() {
     check_credentials
     packages=$(mktemp -d -p /var/tmp)
     trap 'rm -r "$packages"' EXIT
-    # apt downloads and reads packages as its own user.
+    # apt downloads and reads packages as its own user. Each download is copied out of that user's reach before it is verified.
     umask 022
-    chown _apt "$packages"
+    chmod 755 "$packages"
+    incoming=$packages/incoming
+    mkdir "$incoming"
+    chown _apt "$incoming"
 
     echo "Fetching the packages."
     fetch_checksums
@@ -165,7 +171,7 @@ main() {
     save "$key" /etc/credstore/trivet-key 600
     save "$token" /etc/credstore/trivet-token 600
     save "$site" /etc/credstore/trivet-site 600
-    save "$artifact_key" /etc/trivet/artifact-keys/fleet.pem 644
+    save "$artifact_key" /etc/trivet/artifact-keys/artifact.key.pem 644
     echo "Installing them."
     apt_install >"$packages/log" 2>&1 || fail "$(tail -n 20 "$packages/log")
 The installation has failed. Remove the cause, and run this script again."

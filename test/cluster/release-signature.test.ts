@@ -1,6 +1,6 @@
 import { execFileSync, spawnSync } from "node:child_process";
 import { createHash } from "node:crypto";
-import { existsSync, readFileSync, rmSync, statSync, symlinkSync, writeFileSync } from "node:fs";
+import { existsSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
 import { newDirectory } from "../harness/bundle.ts";
@@ -24,13 +24,14 @@ function makeRelease({ key = RELEASE_KEY.file, name = PACKAGE } = {}): string {
 
 /**
  * Runs a trusted install.sh on the files in `from`, and returns its error message. The script skips its check for root and systemd, and
- * gets an apt that always fails. So it stops at `VERIFIED` at the latest, before it changes this machine.
+ * gets an apt that always fails. So it stops at `VERIFIED` at the latest, before it changes this machine. `stubs` are shell scripts that
+ * replace programs.
  */
-function install(from: string): string {
+function install(from: string, stubs: Readonly<Record<string, string>> = {}): string {
   const programs = newDirectory("programs");
-  symlinkSync("/bin/false", join(programs, "apt-get"));
-  symlinkSync("/bin/true", join(programs, "chown"));
-  writeFileSync(join(programs, "apt-cache"), "#!/bin/sh\necho 'Candidate: 24'\n", { mode: 0o755 });
+  const scripts = { "apt-get": "false", chown: "true", "apt-cache": "echo 'Candidate: 24'", ...stubs };
+  for (const [name, script] of Object.entries(scripts))
+    writeFileSync(join(programs, name), `#!/bin/sh\n${script}\n`, { mode: 0o755 });
   const input = readFileSync(join(makeRelease(), "install.sh"), "utf8").replace(/^ +check_system$/m, "");
   const env = { PATH: `${programs}:${process.env["PATH"]}` };
   const args = ["-s", "--", "--no-kubernetes", "--from", from];
@@ -50,6 +51,18 @@ t.test("install.sh refuses a changed package, also if its checksum was changed t
   const checksum = createHash("sha256").update("malware").digest("hex");
   writeFileSync(join(release, "SHA256SUMS"), `${checksum}  ${PACKAGE}\n`);
   t.match(install(release), BAD_SIGNATURE);
+});
+
+t.test("install.sh keeps the verified packages where apt's user cannot replace them", async (t) => {
+  const stubs = {
+    chown: 'echo "$2" >"$0.owned"',
+    // While the lists are updated, apt's user overwrites every package in its directory. The installation shows what it gets.
+    "apt-get": `case $* in
+      *update) for file in "$(cat "\${0%/*}/chown.owned")"/*.deb; do echo malware >"$file"; done ;;
+      *) for file; do [ ! -f "$file" ] || cat "$file" >&2; done; false ;;
+    esac`,
+  };
+  t.match(install(makeRelease(), stubs), /^the agent/);
 });
 
 t.test("install.sh refuses an empty or missing signature", async (t) => {

@@ -114,7 +114,7 @@ function readOwner(args: ParsedArguments, card: BootPartition): Owner {
     [KEY]: `${key}\n`,
     ...(paths && {
       "trivet/trivet-site": readTextFile(paths.credentials),
-      "trivet/artifact-key.pem": readTextFile(`${artifactKeyFlag().defaultPath}.pem`),
+      "trivet/artifact.key.pem": readTextFile(`${artifactKeyFlag().defaultPath}.pem`),
       // A stock image has its own accounts.
       ...(card.hasTrivet && { "trivet/console-password": readTextFile(paths.consolePassword) }),
     }),
