@@ -17,8 +17,9 @@ import { promisify } from "node:util";
 const TRIVET = join(import.meta.dirname, "../../dist/trivet.mjs");
 const FILES = join(import.meta.dirname, "page");
 const TYPES = { ".html": "text/html", ".css": "text/css", ".js": "text/javascript" };
-/** The page's port. The example uses 40 ports from there on. */
+/** The page's port. The example uses `PORTS` ports from there on. */
 const PORT = Number(process.env.SHOP_PORT ?? 8000);
+const PORTS = 40;
 const PAGE = `http://127.0.0.1:${PORT}`;
 const UPLINK_PORT = PORT + 1;
 const OFFICE = `127.0.0.1:${PORT + 2}`;
@@ -29,6 +30,19 @@ const api = (box) => `127.0.0.1:${PORT + 10 + box}`;
 const bus = (box) => `127.0.0.1:${PORT + 20 + box}`;
 const devices = (box) => `127.0.0.1:${PORT + 30 + box}`;
 const BROKER = `--broker=mqtt://${devices(0)}`;
+
+for (let nth = 0; nth < PORTS; nth++) {
+  try {
+    const probe = createServer().listen(PORT + nth, "127.0.0.1");
+    await once(probe, "listening");
+    await once(probe.close(), "close");
+  } catch ({ code }) {
+    process.stderr.write(
+      `Cannot use port ${PORT + nth} (${code}). Set SHOP_PORT to the first of ${PORTS} free ports.\n`,
+    );
+    process.exit(1);
+  }
+}
 
 const cwd = mkdtempSync(join(tmpdir(), "trivet-shop-"));
 const children = new Set();
@@ -63,7 +77,8 @@ function startBox(box, ...flags) {
 
 /** Starts the internet between the shops and the fleet's broker, and returns its switch. While it is off, no byte gets through. */
 function startUplink() {
-  const sockets = new Set();
+  /** Maps each socket to the one that gets its bytes. */
+  const wires = new Map();
   let isOn = true;
   createServer((shop) => {
     const broker = connect(new URL(`mqtt://${devices(0)}`).port, "127.0.0.1");
@@ -71,15 +86,15 @@ function startUplink() {
       [shop, broker],
       [broker, shop],
     ]) {
-      sockets.add(from.on("error", () => undefined).on("close", () => sockets.delete(from) && to.destroy()));
-      from.pipe(to);
-      if (!isOn) to.cork();
+      wires.set(from, to);
+      from.on("error", () => undefined).on("close", () => wires.delete(from) && to.destroy());
+      if (isOn) from.pipe(to);
     }
   }).listen(UPLINK_PORT, "127.0.0.1");
   return {
     isOn: () => isOn,
     set(next) {
-      if (next !== isOn) for (const socket of sockets) next ? socket.uncork() : socket.cork();
+      if (next !== isOn) for (const [from, to] of wires) next ? from.pipe(to) : from.unpipe(to);
       isOn = next;
     },
   };

@@ -1,4 +1,4 @@
-import { spawn } from "node:child_process";
+import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { request } from "node:http";
 import { chromium } from "playwright-core";
@@ -10,6 +10,8 @@ import { DEADLINE_MS, until } from "../../harness/until.ts";
 /** The example needs 40 consecutive ports. These are below those of `freePorts`. */
 const PORT = 8_400;
 const PAGE = `http://127.0.0.1:${PORT}`;
+const SHOP = projectPath("examples/shop/shop.mjs");
+const env = { ...process.env, SHOP_PORT: `${PORT}` };
 
 /** Returns the HTTP status of a request to cut the uplink. `fetch` cannot set these headers. */
 async function tryToCut(headers: Record<string, string>): Promise<number> {
@@ -19,10 +21,7 @@ async function tryToCut(headers: Record<string, string>): Promise<number> {
 }
 
 t.test("examples/shop", async (t) => {
-  const shop = spawn(process.execPath, [projectPath("examples/shop/shop.mjs")], {
-    env: { ...process.env, SHOP_PORT: `${PORT}` },
-    stdio: ["ignore", "pipe", "inherit"],
-  });
+  const shop = spawn(process.execPath, [SHOP], { env, stdio: ["ignore", "pipe", "inherit"] });
   t.teardown(() => (shop.kill() ? once(shop, "exit") : undefined));
   let output = "";
   shop.stdout.on("data", (chunk) => {
@@ -57,6 +56,11 @@ t.test("examples/shop", async (t) => {
     await t.rejects(fetch(`http://127.0.0.2:${PORT}`), "it listens on one address only");
   });
 
+  await t.test("a second shop says which setting to change", async (t) => {
+    const second = spawnSync(process.execPath, [SHOP], { env, encoding: "utf8", timeout: DEADLINE_MS });
+    t.match(second, { status: 1, stderr: /^Cannot use port 8400 \(EADDRINUSE\)\. .*SHOP_PORT/ });
+  });
+
   await t.test("the page links to the fleet's page", async () => {
     await see("any one box may fail");
     await page.getByRole("link", { name: "Open the fleet's page" }).click();
@@ -79,12 +83,21 @@ t.test("examples/shop", async (t) => {
     await part("Uplink").getByText("cut", { exact: true }).waitFor();
     await click(/^Soup/);
     await seeOrder("#3 Soup");
+    await click(`Restore power to ${leader}`);
+    await see("any one box may fail");
     // With an uplink, the next batch would arrive within 10 s, and the page would show it 2 s later.
     await page.waitForTimeout(15_000);
     t.equal(await page.locator("#backlog").innerText(), "1 sale still to arrive");
+    const next = await cutLeader();
+    await page.waitForTimeout(15_000);
+    t.equal(
+      await page.locator("#backlog").innerText(),
+      "1 sale still to arrive",
+      "a dying box flushes nothing",
+    );
 
     await click("Restore uplink");
-    await click(`Restore power to ${leader}`);
+    await click(`Restore power to ${next}`);
     await seeAtOffice("0421 3 €12.60");
     await seeAtOffice("0007 1 €5.90");
     await see("any one box may fail");
