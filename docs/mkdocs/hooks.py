@@ -26,6 +26,7 @@ log = logging.getLogger("mkdocs.hooks")
 logging.getLogger("mkdocs.structure.nav").setLevel(logging.WARNING)
 staging = TemporaryDirectory()
 headings = Counter()
+unlisted = set()
 
 
 def on_config(config):
@@ -88,7 +89,10 @@ def markdown_of(path):
 
 def on_nav(nav, config, files):
     for file in files.documentation_pages():
-        if file.page not in nav.pages and not file.src_uri.startswith("source/"):
+        if file.page in nav.pages:
+            continue
+        unlisted.add(file.url)
+        if not file.src_uri.startswith("source/"):
             log.warning("docs/%s is not in the navigation of docs/mkdocs/mkdocs.yml.", file.src_uri)
 
 
@@ -104,8 +108,8 @@ def on_page_markdown(markdown, **_):
 
 
 def on_post_build(config):
-    """Keeps the files outside docs/ out of the search results."""
+    """Keeps the pages that are not in the navigation, such as source code, out of the search results."""
     path = Path(config["site_dir"], "search/search_index.json")
     index = json.loads(path.read_text("utf-8"))
-    index["docs"] = [entry for entry in index["docs"] if not entry["location"].startswith("source/")]
+    index["docs"] = [entry for entry in index["docs"] if entry["location"].split("#")[0] not in unlisted]
     path.write_text(json.dumps(index), "utf-8")
