@@ -25,6 +25,9 @@ const TUTORIAL = readFileSync(projectPath("docs/tutorial.md"), "utf8");
 const blocks = (kind: string) =>
   [...TUTORIAL.matchAll(new RegExp(`^\`\`\`${kind}\\n(.*?)^\`\`\`$`, "gms"))].map(([, text = ""]) => text);
 const COMMANDS = blocks("sh boxes").flatMap((block) => block.trim().split("\n"));
+/** The tutorial ends by sending its reader to this query. */
+const [QUERY = "false"] =
+  /^trivet fleet sql .*receipt.*/m.exec(readFileSync(projectPath("docs/head-office.md"), "utf8")) ?? [];
 const [SUBNET, OFFICE, BOOT_PARTITION, FLEET] = ["192.168.1", "office.example", "/media/bootfs", "root/shop"];
 const WAIT_MS = 900_000;
 const POLL_MS = 5_000;
@@ -140,7 +143,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
     const receipts = await eventually(
       "all sales arrive",
       async () => {
-        const text = await type("fleet sql");
+        const text = await office.run("sh", "-c", `${SHELL}; ${QUERY}`);
         const found = new Set(text.match(/receipt-\d+/g));
         if (found.size >= sales) t.comment(text);
         return found.size >= sales && [...found];
