@@ -98,6 +98,10 @@ agent_runs() {
     trivet status --wait leader --timeout 2m || { journalctl --unit=trivet --lines=10 --output=cat && false; }
 }
 
+wants_kubernetes() {
+    [ -d /usr/lib/trivet/kubernetes ] && ! trivet config show | grep -Eq '^kubernetes +(off|vote) *$'
+}
+
 finish() {
     ! grep -qs '^OK' $card/status.txt || return 0
     grep -qs '^FAILED' $card/status.txt || report "STARTED: The box is setting itself up." "If it was switched off early, it continues at the next boot."
@@ -112,7 +116,7 @@ finish() {
     rm -rf $card/installed
     check "The agent does not run, or has not found its cluster." agent_runs
     if [ -e /etc/credstore/trivet-site ]; then check "The site cannot reach head office." trivet status --wait fleet --timeout 2m; fi
-    if [ -d /usr/lib/trivet/kubernetes ]; then check "Kubernetes is not ready." trivet status --wait kubernetes --timeout 5m; fi
+    if wants_kubernetes; then check "Kubernetes is not ready." trivet status --wait kubernetes --timeout 5m; fi
     report "OK: This box is set up." "$(trivet status 2>&1)"
 }
 
