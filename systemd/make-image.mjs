@@ -117,6 +117,8 @@ const INSIDE = [
   "systemctl preset-all --preset-mode=disable-only",
   // trivet-setup creates the host key.
   "systemctl mask sshd-keygen",
+  // The wizard has nothing to ask, and noise on the serial console can kill it.
+  "systemctl mask systemd-firstboot",
 ];
 
 const { values: flags } = parseArgs({
