@@ -115,10 +115,6 @@ const INSIDE = [
   "rm -r /packages",
   "systemctl enable systemd-networkd trivet-card trivet-setup trivet-boot-deadline",
   "systemctl preset-all --preset-mode=disable-only",
-  // trivet-setup creates the host key.
-  "systemctl mask sshd-keygen",
-  // The wizard has nothing to ask, and noise on the serial console can kill it.
-  "systemctl mask systemd-firstboot",
 ];
 
 const { values: flags } = parseArgs({
@@ -221,8 +217,9 @@ function forgetThisMachine(root) {
   symlinkSync("trivet/hostname", join(root, "etc/hostname"));
   for (const name of readdirSync(join(root, "etc/ssh")).filter((each) => each.startsWith("ssh_host_")))
     rmSync(join(root, "etc/ssh", name));
-  // To systemd, this says that the box has not started yet.
-  writeFileSync(join(root, "etc/machine-id"), "uninitialized\n");
+  // systemd fills in an empty id. If the file were missing, systemd would also treat the boot as a first boot (see machine-id(5)): it would
+  // start its setup wizard, and enable every unit, including timers that update and reboot the box out of turn.
+  writeFileSync(join(root, "etc/machine-id"), "");
 }
 
 /** Writes the system's number into its files. Returns the version of its kernel. */

@@ -73,6 +73,11 @@ export async function testImage(t: Test, arch: keyof typeof EMULATORS): Promise<
   await step("is set up correctly", async (t) => {
     await untilShown(box, "cat /boot/card/trivet/status.txt", /^OK/);
     t.equal(await box.run("systemctl --failed --no-legend --plain"), "", "no service has failed");
+    t.notMatch(
+      await box.run("systemctl list-timers --no-legend"),
+      /sysupdate|apt/,
+      "no timer updates or reboots it out of turn",
+    );
     const left = await box.run("ls /boot/card/trivet");
     t.equal(
       left,
@@ -99,6 +104,8 @@ export async function testImage(t: Test, arch: keyof typeof EMULATORS): Promise<
 
   const identity = await identityOf(box, first);
   await step("loses nothing when its power is cut", async (t) => {
+    // journald does not sync each line, and the box has been up for too few of its own seconds for the kernel to write them back.
+    await box.run("journalctl --sync");
     // Each row is acknowledged by the box and by one agent, which then stays down.
     await second.kill();
     for (let id = 3; id <= ROWS; id++) {
