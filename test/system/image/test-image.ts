@@ -136,12 +136,20 @@ export async function testImage(t: Test, arch: keyof typeof EMULATORS): Promise<
       identity: () => identityOf(box, first),
     });
 
+  const other = await shop.addBox();
   await step("a second card becomes a different box, although its grubenv is damaged", async (t) => {
     await box.cutPower();
-    const other = await shop.addBox();
     await other.card.editGrubenv(() => "junk");
     await joinCluster(t, other, first, 4);
     const others = await identityOf(other, first);
     for (const [what, value] of identity) t.not(others.get(what), value, what);
+  });
+
+  await step("a card becomes a new box after trivet-setup forget", async (t) => {
+    await other.run("trivet-setup forget && sync");
+    await other.cutPower();
+    await joinCluster(t, other, first, 5);
+    const { members } = await first.status();
+    t.equal(new Set(members.map(({ name }) => name)).size, 5, "it has a new name");
   });
 }
