@@ -17,7 +17,9 @@ const ROWS = 20;
 
 /** The values that identify a box and must survive a power cut. `agent` is another member of its cluster. */
 async function identityOf(box: EmulatedBox, agent: AgentProcess): Promise<ReadonlyMap<string, unknown>> {
-  const files = await box.run("cat /etc/hostname /etc/machine-id /data/etc/ssh/ssh_host_ed25519_key.pub");
+  // After a boot, the agent may be up before the SSH server is.
+  const paths = "/etc/hostname /etc/machine-id /data/etc/ssh/ssh_host_ed25519_key.pub";
+  const files = await untilShown(box, `cat ${paths}`, /ssh-ed25519/);
   const [name = "", machineId, hostKey] = files.split("\n");
   const { members } = await agent.status();
   const member = members.find((each) => each.name === name);
