@@ -175,7 +175,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
       "head office has no route into the shop",
     );
   });
-  const collected = start(t, "sh -c 'trivet fleet collect --into - >> lines & exec tail -F lines'");
+  const collected = start(t, "sh -c 'tail --pid $$ -F lines & exec trivet fleet collect --into - >> lines'");
 
   const SSH =
     "ssh -i .ssh/id_ed25519 -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=error";
