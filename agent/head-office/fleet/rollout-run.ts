@@ -16,6 +16,7 @@ import { bytesOf, parseRollout, type Rollout, type RolloutStep } from "./rollout
 import {
   describeProgress,
   describeSites,
+  isHealthy,
   progressOf,
   type SiteProgress,
   sentDocument,
@@ -69,7 +70,7 @@ class RolloutRun {
   readonly #all: readonly RolloutStep[];
   /** The sites that have responded recently. A poll that evaluates progress replaces the set, and any other poll adds to it. */
   readonly #responded: Set<string>;
-  /** The sites whose health was `ok` before the rollout reached them. */
+  /** The sites that were healthy before the rollout reached them. See `isHealthy`. */
   readonly #healthy: Set<string>;
   /** The highest version of the fleet document that a site reported in the last poll. Skipped sites are not counted. */
   #newestSeen = 0;
@@ -224,7 +225,9 @@ class RolloutRun {
 
   /** Records whether a site is healthy before the rollout reaches it. Do not call this for a site that already has the change. */
   #noteHealth(site: string, { report }: PolledSite): void {
-    if (report?.health === "ok") this.#healthy.add(site);
+    const { steps, undo } = this.#options.rollout;
+    const [first = undo] = steps;
+    if (report && isHealthy(report, first.version)) this.#healthy.add(site);
     else this.#healthy.delete(site);
   }
 

@@ -1,7 +1,7 @@
 import { basename } from "node:path";
 import { printable } from "../../platform/text-table.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
-import { hashDocument, isGap } from "../../services/fleet/site/fleet-report.ts";
+import { type FleetReport, hashDocument, isGap } from "../../services/fleet/site/fleet-report.ts";
 import type { PolledSite } from "./fleet-broker.ts";
 import type { Rollout } from "./rollout.ts";
 
@@ -45,6 +45,17 @@ export function sentDocument(
 }
 
 /**
+ * True if the site has no problem that the document `version` could have caused. A version is the Unix time at which its document was written.
+ * A site reports unsent data only after ten minutes, so a backlog that first shows during a rollout may well be older than the document.
+ */
+export function isHealthy(
+  { health, problems, unsentSince = Infinity }: FleetReport,
+  version: number,
+): boolean {
+  return health === "ok" || (health === "degraded" && problems.length === 1 && unsentSince < version);
+}
+
+/**
  * Derives a site's progress with the document `sent` from the site's report. A site that has not responded is `offline`. A site that was
  * healthy and is now degraded still counts as `applying`, because the document may be the cause.
  */
@@ -69,7 +80,8 @@ export function progressOf(
   const failure = notes.find(({ is }) => is === "failed");
   if (failure || (state === "failed" && notes.length === all.length))
     return { site, stage: "failed", reason: failure && describeNote(failure) };
-  if (health === "no quorum" || health === "no writes" || (wasHealthy && health !== "ok"))
+  const hasDegraded = wasHealthy && !isHealthy(polled.report, sent.version);
+  if (health === "no quorum" || health === "no writes" || hasDegraded)
     return { site, stage: "applying", reason: problems[0] };
   const busy = notes.find(({ is }) => is === "updating") ?? notes.find(({ is }) => is === "pending");
   if (busy)

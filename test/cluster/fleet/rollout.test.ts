@@ -236,6 +236,39 @@ t.test("trivet fleet rollout", async (t) => {
     t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 1, stderr });
   });
 
+  const UNSENT = "head office is more than ten minutes behind";
+  const backlog = (unsentSince: number, ...others: readonly string[]) =>
+    ({ health: "degraded", problems: [...others, UNSENT], unsentSince }) as const;
+
+  void t.test("goes on if a site begins to report a backlog that is older than the step", async (t) => {
+    const { run, prepare } = await start(t, 2, (_, document) =>
+      isStep(document) ? backlog(document.version - 600) : {},
+    );
+    await prepare(...PILOT);
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 0 });
+  });
+
+  void t.test("is undone if the pilot's data has not reached head office since the step", async (t) => {
+    const { run, prepare } = await start(t, 2, (_, document) =>
+      isStep(document) ? backlog(document.version + 1) : {},
+    );
+    await prepare(...PILOT);
+    const stderr = `0001: still applying after 1 s: ${UNSENT}`;
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 1, stderr });
+  });
+
+  void t.test(
+    "is undone if the step costs the pilot a box, also in a fleet without a collector",
+    async (t) => {
+      const { run, prepare } = await start(t, 2, (_, document) =>
+        isStep(document) ? backlog(BASE_VERSION, "n3 is unreachable") : backlog(BASE_VERSION),
+      );
+      await prepare(...PILOT);
+      const stderr = "0001: still applying after 1 s: n3 is unreachable";
+      t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 1, stderr });
+    },
+  );
+
   void t.test("is undone if 199 of 200 sites never finish", async (t) => {
     const { run, prepare } = await start(t, 200, (site, document) =>
       site !== "0001" && isStep(document) ? { state: "applying" } : {},

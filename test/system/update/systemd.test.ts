@@ -82,7 +82,7 @@ t.test("a fleet of three sites updates its agents", async (t) => {
     // One box keeps the hook as shipped, with its two minutes.
     await sh(hosts[3] as DebianHost, "rm /etc/trivet/firmware-hooks/verify/90-agent");
     const { code, output } = await install("0.2.0", "", "--window", "always");
-    t.equal(code, 0, output.split("\n").slice(-3).join("\n"));
+    t.equal(code, 0, output.split("\n").slice(-8).join("\n"));
     t.match(
       output,
       /pilots 0001: 0 good, 1 updating.*pilots 0001: 1 good\n.*all sites: 3 good\nAll sites are updated/s,
@@ -149,7 +149,7 @@ t.test("a fleet of three sites updates its agents", async (t) => {
       await sh(first, `touch /run/go-${phase}`);
     }
     const { code, output } = await rollout;
-    t.equal(code, 0, output.split("\n").slice(-3).join("\n"));
+    t.equal(code, 0, output.split("\n").slice(-8).join("\n"));
     await untilAllRun("0.4.0");
     t.strictSame(
       await installations("0.4.0"),
