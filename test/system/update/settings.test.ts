@@ -35,11 +35,14 @@ t.test("a fleet's settings that need a restart", async (t) => {
   };
   const listening = (port: number) =>
     Promise.all(hosts.map(async (host) => (await sh(host, `ss -Hltnp sport = :${port}`)).includes("node")));
-  /** The Unix times in seconds at which each host's agent has stopped for new settings. */
+  /** The Unix times in seconds at which each host's agent has stopped to apply new settings, or to revert them. */
   const restarts = () =>
     Promise.all(
       hosts.map(async (host) => {
-        const log = await sh(host, "journalctl -u trivet -o short-unix | grep 'need a restart' || true");
+        const log = await sh(
+          host,
+          "journalctl -u trivet -o short-unix | grep -E 'need a restart|must be reverted' || true",
+        );
         return log.split("\n").filter(Boolean).map(Number.parseFloat);
       }),
     );
