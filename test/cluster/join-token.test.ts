@@ -204,7 +204,10 @@ t.test("a node joins, and comes back, over a broker of the site", async (t) => {
 t.test("an agent without a key runs alone until it is given one, and keeps its data", async (t) => {
   const { directory, open } = await boxesOf(t);
   const first = await open("n1", ["--cluster", "shop"]);
-  const { cluster, node } = await isIn(first);
+  await isIn(first);
+  const { cluster, node } = await first.untilStatus("it has caught up", ({ cluster }) =>
+    cluster.problems.every(({ id }) => id !== "a-node-is-catching-up"),
+  );
   t.match(cluster, { keys: { isProvisional: true }, problems: [{ text: /only a provisional key/ }] });
   t.match(node.broker, /^mqtts:\/\/127\.0\.0\.1:/);
   await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (7)"]);

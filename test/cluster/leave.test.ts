@@ -70,7 +70,7 @@ t.test("boxes can leave or be removed from the cluster, and rejoin as new member
     entry.isFile(),
   );
   const kept = files
-    .filter(({ path }) => basename(path) !== "measure")
+    .filter(({ parentPath }) => basename(parentPath) !== "measure")
     .map(({ name }) => name.replace(/^app\.db.*/, "app.db"));
   t.strictSame(new Set(kept), new Set(["left", "app.db"]), "it has erased all but the user's tables");
   first.start();

@@ -46,7 +46,7 @@ export class BrokerClient extends MqttClient {
 
   /** The client owns `socket`, which may still be connecting. */
   constructor(socket: Duplex, options: IClientOptions, guards: BrokerGuards) {
-    super(() => boundedOutput(socket), {
+    super(() => withThrowingPipe(boundedOutput(socket)), {
       ...options,
       protocolVersion: 4,
       clean: true,
@@ -126,6 +126,18 @@ export class BrokerClient extends MqttClient {
 
 function notAcknowledging(): TrivetError {
   return new TrivetError("timeout", "the broker is not acknowledging messages");
+}
+
+/**
+ * Makes `stream.pipe` pass the exceptions of its destination on to whoever emits `data`. Node 24's own `pipe` emits them as an error of the
+ * destination instead. That stream is private to `mqtt` and has no listener, so the error would end the process.
+ */
+function withThrowingPipe(stream: Duplex): Duplex {
+  stream.pipe = (destination) => {
+    stream.on("data", (packet) => destination.write(packet));
+    return destination;
+  };
+  return stream;
 }
 
 /** Returns a stream that writes to `socket`, and fails if the broker leaves too much unread. Destroying it destroys the socket. */
