@@ -111,8 +111,9 @@ testMembers(
   "writes keep pace with a receiver, and wait only a few seconds for one that stalls",
   async (t, members) => {
     await members.write("a", 1, ROWS, ROW_BYTES);
-    const id = await open(members, "e");
     const { replica: leader } = members.get("a");
+    await members.until("the log is compacted", () => leader.status().logBytes <= RETAIN_BYTES);
+    const id = await open(members, "e");
     let row = ROWS + 1;
     for (; leader.status().logBytes <= BOUND_BYTES / 2; row++) {
       await readByte(members, "e", id, row);
@@ -136,6 +137,19 @@ testMembers(
     t.ok(await reading, "the transfer was ended");
   },
 );
+
+testMembers("entries that a slow follower once needed do not hold back writes", async (t, members) => {
+  const { replica: leader } = members.get("a");
+  let releaseFollower = (): void => undefined;
+  members.syncAfter("c", new Promise((resolve) => (releaseFollower = resolve)));
+  let row = 1;
+  while (leader.status().logBytes <= BOUND_BYTES * 0.75) await members.write("a", row++, 1, ROW_BYTES);
+  // Lets the last compaction finish while the follower still needs the entries.
+  await delay(500);
+  releaseFollower();
+  await open(members, "e");
+  t.equal(await members.tryWrite("a", row, 10, 2_000), "done");
+});
 
 testMembers(
   "a full log holds back writes that are waiting for a dry run, but no reads",

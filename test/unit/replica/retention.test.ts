@@ -132,6 +132,21 @@ t.test(
   },
 );
 
+t.test(
+  "LogRetention retries once a follower has caught up, even if the log has stopped growing",
+  async (t) => {
+    const state = { durable: 150, snapshot: null, needed: 0 };
+    const { run, compacted, checkpoints } = retentionOf(new SomeLog(1, 150), state);
+    await run();
+    state.needed = 149;
+    await run();
+    t.equal(checkpoints(), 1, "not with every entry");
+    state.needed = 150;
+    await run();
+    t.strictSame(compacted, [125]);
+  },
+);
+
 t.test("LogRetention compacts nothing if the replica is quarantined during the checkpoint", async (t) => {
   const state = {
     durable: 60,

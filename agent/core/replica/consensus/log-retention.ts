@@ -55,7 +55,7 @@ export class LogRetention {
   #isRunning = false;
   /** The next compaction starts when the log is larger than this. */
   #thresholdBytes: number;
-  /** Compaction is retried once the entry at this index has been applied, even if the log has not grown. Null if no retry is planned. */
+  /** Compaction is retried once `#releasedIndex` reaches this index, even if the log has not grown. Null if no retry is planned. */
   #retryIndex: number | null = null;
 
   constructor(options: LogRetentionOptions) {
@@ -64,7 +64,7 @@ export class LogRetention {
     this.#boundBytes = logBoundBytes(options.retainBytes);
   }
 
-  /** Starts a compaction if one is due and none is running. Call this when the log may have grown or more entries were applied. */
+  /** Starts a compaction if one is due and none is running. Call this when more entries were appended, replicated or applied. */
   maybeRun(): void {
     if (this.#isRunning || this.#options.scope.isClosed || !this.#options.mayDrop() || !this.#isDue()) return;
     this.#isRunning = true;
@@ -83,23 +83,28 @@ export class LogRetention {
     return this.#options.log.logBytes > this.#boundBytes;
   }
 
+  /** The last entry that this member has applied and that no follower still needs. */
+  get #releasedIndex(): number {
+    return Math.min(this.#options.appliedIndex(), this.#options.neededFrom());
+  }
+
   #isDue(): boolean {
-    const { retainBytes, log, appliedIndex, heldIndex } = this.#options;
+    const { retainBytes, log, heldIndex } = this.#options;
     if (log.logBytes > this.#thresholdBytes) return true;
     // During a snapshot transfer, always compact a full log. It may be blocking writes, and would then never grow to the threshold.
     if (this.isFull && heldIndex() !== null) return true;
-    return this.#retryIndex !== null && appliedIndex() >= this.#retryIndex && log.logBytes > retainBytes;
+    return this.#retryIndex !== null && log.logBytes > retainBytes && this.#releasedIndex >= this.#retryIndex;
   }
 
   async #run(): Promise<void> {
-    const { retainBytes, log, appliedIndex, heldIndex, checkpoint, compact } = this.#options;
+    const { retainBytes, log, heldIndex, checkpoint, compact } = this.#options;
     const { logBytes, firstIndex, lastIndex } = log;
     this.#maybeEndSnapshot();
     const held = heldIndex();
     // During a snapshot transfer, cap the threshold at the size of a full log. Otherwise a log left full might never be compacted.
     const thresholdBytesMax = held === null ? Number.POSITIVE_INFINITY : this.#boundBytes;
     this.#thresholdBytes = Math.min(logBytes + retainBytes / RETRY_FRACTION, thresholdBytesMax);
-    this.#retryIndex = appliedIndex() < lastIndex ? lastIndex : null;
+    this.#retryIndex = this.#releasedIndex < lastIndex ? lastIndex : null;
     if (held !== null && held < firstIndex) return;
     const durable = await checkpoint();
     // The replica may have left service during the checkpoint.
