@@ -419,7 +419,8 @@ class RowSet {
 
   /**
    * Finds a row that was marked as gone, but is in the restored backup after all. That can only be a row whose insert head office has not
-   * seen. If there are several, one with the same values is the most likely, and then the oldest.
+   * seen. If there are several, the most likely is one with the same values, then the one that shares the most values, and then the oldest.
+   * The site may have corrected the row after the backup, and a wrong choice overwrites another row.
    */
   #revive(
     { site, position, isRestoring }: Source,
@@ -429,7 +430,11 @@ class RowSet {
     const rows = isRestoring
       ? this.#with(site, key).filter((row) => row.goneAt !== null && !row.isExact)
       : [];
-    const row = rows.find((each) => isDeepStrictEqual(each.values, values)) ?? rows[0];
+    const countShared = (row: StoredRow): number =>
+      [...values].filter(([name, value]) => isDeepStrictEqual(row.values.get(name), value)).length;
+    const row =
+      rows.find((each) => isDeepStrictEqual(each.values, values)) ??
+      rows.toSorted((one, other) => countShared(other) - countShared(one))[0];
     return row && Object.assign(row, { born: position, goneAt: null, purgedAt: null });
   }
 

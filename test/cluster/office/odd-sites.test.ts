@@ -130,6 +130,43 @@ for (const [engine, database] of Object.entries(databases))
       t.strictSame(await rows("SELECT sum(cents), count(gone_at) FROM sale WHERE site = 'dump'"), ["112 1"]);
     });
 
+    await t.test("a restored row does not overwrite another gone row with its key", async (t) => {
+      const sale = (op: string, receipt: number, cents: number) => ({
+        op,
+        key: { id: 1 },
+        row: { id: 1, receipt, cents },
+      });
+      const start = reset("id", "receipt", "cents");
+      const empty = [start, { op: "complete", since: 1, rows: 0 }];
+      // A migration adds a row, so head office never sees its insert.
+      const migration = (receipt: number, cents: number) => [
+        start,
+        sale("snapshot", receipt, cents),
+        { op: "complete", since: 3, rows: 1 },
+      ];
+      const [beforeFirst, duringSecond] = [
+        { timeline: "a", id: 2 },
+        { timeline: "b", id: 3 },
+      ];
+      await siteOf("twins")("bill", [...empty, ...migration(11, 9)]);
+      await siteOf("twins", { timeline: "b", ancestors: [beforeFirst] })("bill", [
+        ...empty,
+        ...migration(22, 5),
+        sale("update", 22, 6),
+      ]);
+      await siteOf("twins", { timeline: "c", ancestors: [beforeFirst, duringSecond] })("bill", [
+        start,
+        sale("snapshot", 22, 5),
+        { op: "complete", since: 1, rows: 1 },
+      ]);
+      t.strictSame(
+        await rows(
+          "SELECT receipt, cents, count(gone_at) FROM bill GROUP BY receipt, cents ORDER BY receipt",
+        ),
+        ["11 9 1", "22 5 0"],
+      );
+    });
+
     await t.test("a new primary key does not count the rows twice", async (t) => {
       const send = siteOf("rekeyed", { keepPurged: ["Sale"] });
       await send("sale", [
