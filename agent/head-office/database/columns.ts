@@ -15,6 +15,7 @@ export const OWN_COLUMNS = {
   _born: "integer",
   _exact: "integer",
   _changed: "integer",
+  _events: "text",
 } as const satisfies Record<string, ColumnType>;
 
 /** A site's column with such a name gets one more underscore. The last six are PostgreSQL's system columns. */

@@ -49,13 +49,16 @@ export interface Source {
 /** A range of positions, including both ends. */
 export type Span = readonly [first: number, last: number];
 
+/** A row's event at a position. The event counts only while the site's history includes that position. */
+type RowEvent = readonly [kind: "revived" | "purged", position: number];
+
 /** A row at head office. A site may use a key again, so a row is identified by its site, its key and `born`. */
 interface StoredRow {
   readonly site: string;
   /** See `keyOf`. */
   key: string;
   /** The position of the first message about the row. */
-  born: number;
+  readonly born: number;
   /** True if that message was the row's insert. A row that came in a snapshot may be much older. */
   isExact: boolean;
   /** The position of the last message about the row. */
@@ -64,11 +67,13 @@ interface StoredRow {
   goneAt: Cell;
   /** The time at which the site deleted the row, or null. */
   purgedAt: Cell;
+  /** What the other fields no longer show since a restore. The next restore may return to it. Most rows have no events. */
+  events: readonly RowEvent[];
   isDeleted: boolean;
   /** The values that are not NULL, by the name of their column at head office. */
   values: ReadonlyMap<string, PlainValue>;
-  /** The key and `born` under which the database has the row, or null for a new row. */
-  readonly storedAs: readonly [key: string, born: number] | null;
+  /** The key under which the database has the row, or null for a new row. */
+  readonly storedKey: string | null;
 }
 
 /** A table at head office with the rows of all sites, for the time of one transaction. It collects changes, and writes them in bulk. */
@@ -192,8 +197,8 @@ export class FleetTable {
   }
 
   /**
-   * Marks a site's rows as gone unless they were born within `history`, and takes back what happened to the others outside of it. If
-   * `isUnknown`, the site has restored a file without a position, so any of its rows may turn up again.
+   * Marks a site's rows as gone unless they were born or revived within `history`, and the others as purged only if that happened within
+   * it. If `isUnknown`, the site has restored a file without a position, so any of its rows may turn up again.
    */
   async followHistory(site: string, history: readonly Span[], isUnknown: boolean): Promise<void> {
     await this.flush();
@@ -205,10 +210,9 @@ export class FleetTable {
       );
     await update(`gone_at = '${this.#now}'`, `gone_at IS NULL AND NOT ${within("_born")}`);
     await update("gone_at = NULL", `gone_at IS NOT NULL AND ${within("_born")}`);
-    await update(
-      "purged_at = NULL",
-      `purged_at IS NOT NULL AND gone_at IS NULL AND NOT ${within("_changed")}`,
-    );
+    const isPurgeUndone = `purged_at IS NOT NULL AND gone_at IS NULL AND NOT ${within("_changed")}`;
+    for await (const rows of this.#pages(site, `(_events IS NOT NULL OR (${isPurgeUndone}))`))
+      await this.#write(rows.map((row) => followEvents(row, history, this.#now)));
     if (isUnknown) await update("_exact = 0", "gone_at IS NOT NULL AND _exact = 1");
   }
 
@@ -326,7 +330,18 @@ export class FleetTable {
     return found.map((cells) => this.#toRow(cells));
   }
 
-  #toRow([site, goneAt = null, purgedAt = null, odd, key, born, exact, changed, ...cells]: Cells): StoredRow {
+  #toRow([
+    site,
+    goneAt = null,
+    purgedAt = null,
+    odd,
+    key,
+    born,
+    exact,
+    changed,
+    events,
+    ...cells
+  ]: Cells): StoredRow {
     const columns = this.#layout.slice(Object.keys(OWN_COLUMNS).length);
     const typed = columns.map(([name, type], nth) => [name, fromCell(cells[nth] ?? null, type)] as const);
     const others = Object.entries(parseJsonObject(`${odd ?? "{}"}`) ?? {}) as [string, PlainValue][];
@@ -338,7 +353,7 @@ export class FleetTable {
         isExact: exact === "1",
         changed: Number(changed),
       },
-      ...{ goneAt, purgedAt, isDeleted: false, storedAs: [`${key}`, Number(born)] },
+      ...{ goneAt, purgedAt, events: JSON.parse(`${events ?? "[]"}`), isDeleted: false, storedKey: `${key}` },
       values: new Map([...typed.filter(([, value]) => value !== null), ...others]),
     };
   }
@@ -347,7 +362,17 @@ export class FleetTable {
     const { queryEach } = this.#transaction;
     const layout = this.#layout;
     const columns = layout.slice(Object.keys(OWN_COLUMNS).length);
-    const toCells = ({ site, goneAt, purgedAt, key, born, isExact, changed, values }: StoredRow): Cells => {
+    const toCells = ({
+      site,
+      goneAt,
+      purgedAt,
+      key,
+      born,
+      isExact,
+      changed,
+      events,
+      values,
+    }: StoredRow): Cells => {
       const odd = new Map(values);
       const cells = columns.map(([name, type]) => {
         const value = values.get(name) ?? null;
@@ -357,15 +382,19 @@ export class FleetTable {
         return cell;
       });
       const oddText = odd.size > 0 ? JSON.stringify(Object.fromEntries(odd)) : null;
-      return [site, goneAt, purgedAt, oddText, key, `${born}`, isExact ? "1" : "0", `${changed}`, ...cells];
+      const bookkeeping = [
+        `${born}`,
+        isExact ? "1" : "0",
+        `${changed}`,
+        events.length > 0 ? JSON.stringify(events) : null,
+      ];
+      return [site, goneAt, purgedAt, oddText, key, ...bookkeeping, ...cells];
     };
     await queryEach(
       (v) => `DELETE FROM ${this.#name} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
       ["text", "text", "integer"],
-      rows.flatMap(({ site, key, born, isDeleted, storedAs }) =>
-        storedAs !== null && (isDeleted || storedAs[0] !== key || storedAs[1] !== born)
-          ? [[site, storedAs[0], `${storedAs[1]}`]]
-          : [],
+      rows.flatMap(({ site, key, born, isDeleted, storedKey }) =>
+        storedKey !== null && (isDeleted || storedKey !== key) ? [[site, storedKey, `${born}`]] : [],
       ),
     );
     const names = layout.map(([name]) => quoteName(name));
@@ -377,6 +406,29 @@ export class FleetTable {
       rows.filter(({ isDeleted }) => !isDeleted).map(toCells),
     );
   }
+}
+
+/** Returns a row's events, including the purge that `purgedAt` shows. */
+function eventsOf({ events, purgedAt, changed }: StoredRow): readonly RowEvent[] {
+  if (purgedAt === null) return events;
+  return [
+    ...events.filter(([kind, position]) => kind !== "purged" || position !== changed),
+    ["purged", changed],
+  ];
+}
+
+/** Returns the row as the events within `history` have left it. A row that stays gone keeps its last state. */
+function followEvents(row: StoredRow, history: readonly Span[], now: string): StoredRow {
+  const events = eventsOf(row);
+  const positionOf = (wanted: RowEvent[0]): number | undefined =>
+    events.find(
+      ([kind, position]) =>
+        kind === wanted && history.some(([first, last]) => first <= position && position <= last),
+    )?.[1];
+  if (row.goneAt !== null && positionOf("revived") === undefined) return row;
+  const purge = positionOf("purged");
+  const purgedAt = purge === undefined ? null : (row.purgedAt ?? now);
+  return { ...row, events, goneAt: null, purgedAt, changed: purge ?? row.changed };
 }
 
 /** Applies messages to the rows that they may refer to, in memory. */
@@ -408,7 +460,7 @@ class RowSet {
     if (op === "snapshot" && !isDeepStrictEqual(found?.values, values)) source.onRepaired();
     const row: StoredRow = found ?? {
       ...{ site, key: "", born: position, isExact: op === "insert" && source.isComplete, changed: position },
-      ...{ goneAt: null, purgedAt: null, isDeleted: false, values, storedAs: null },
+      ...{ goneAt: null, purgedAt: null, events: [], isDeleted: false, values, storedKey: null },
     };
     // A site has only one row with a key. Here a second one is the loser of a REPLACE, or one whose deletion a restore has taken back.
     for (const other of [key, newKey].flatMap((each) => this.#current(source, each)))
@@ -435,7 +487,9 @@ class RowSet {
     const row =
       rows.find((each) => isDeepStrictEqual(each.values, values)) ??
       rows.toSorted((one, other) => countShared(other) - countShared(one))[0];
-    return row && Object.assign(row, { born: position, goneAt: null, purgedAt: null });
+    if (row === undefined) return undefined;
+    const events: RowEvent[] = [...eventsOf(row), ["revived", position]];
+    return Object.assign(row, { events, goneAt: null, purgedAt: null });
   }
 
   #remove({ position, keepsPurged }: Source, row: StoredRow): void {

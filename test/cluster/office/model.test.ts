@@ -21,15 +21,13 @@ interface Data {
   stock: Readonly<Record<string, number>>;
   /** The value of the column `vat` in all sales, or null while there is no such column. */
   vat: number | null;
-  /** The receipts of all sales that were made in this database's past, including purged ones. */
-  past: readonly string[];
 }
 
 class Walk {
   readonly #company: Company;
   readonly #shop: Shop;
   readonly #rng: Rng;
-  #data: Data = { sales: [], stock: {}, vat: null, past: [] };
+  #data: Data = { sales: [], stock: {}, vat: null };
   /** Every sale that a till has ever made, as the site last had it, by receipt. */
   readonly #ledger = new Map<string, Sale>();
   readonly #backups: { readonly path: string; readonly data: Data; readonly isUnseen: boolean }[] = [];
@@ -106,10 +104,10 @@ class Walk {
 
   /** Returns a sale with the id that SQLite will give it. */
   #addSale(): Sale {
-    const { sales, past } = this.#data;
+    const { sales } = this.#data;
     const id = Math.max(0, ...sales.map((sale) => sale.id)) + 1;
     const sale = { id, receipt: `r${this.#ledger.size}`, cents: 1 + this.#rng.below(900) };
-    this.#set({ sales: [...sales, sale], past: [...past, sale.receipt] });
+    this.#set({ sales: [...sales, sale] });
     return sale;
   }
 
@@ -205,14 +203,11 @@ class Walk {
     // A box that is wiped loses the messages that it has not sent.
     if (this.#needsSnapshot || isWiped) await this.compare();
     const { path, data, isUnseen } = this.#rng.pick(this.#backups);
-    const undoesRestore = data.past.some((receipt) => !this.#data.past.includes(receipt));
     if (isWiped) await this.#shop.wipe();
     await this.#shop.restore(path);
     this.#set(data);
     this.#hasRestoredUnseen = isUnseen;
     this.#needsSnapshot = true;
-    // Head office has forgotten which rows were purged on the timeline to which the site returns. See "Limits" in docs/head-office.md.
-    if (undoesRestore) await this.compare();
     // An older backup of head office would need messages from the old box.
     if (isWiped) this.#restoreOffice = null;
   }
@@ -270,7 +265,7 @@ for (let seed = SEED; seed < SEED + SEEDS; seed++)
         await walk.compare();
       } catch (error) {
         const sales =
-          "SELECT receipt, id, _born, _exact, _changed, gone_at, purged_at FROM sale ORDER BY _born";
+          "SELECT receipt, id, _born, _exact, _changed, gone_at, purged_at, _events FROM sale ORDER BY _born";
         const timelines = "SELECT timelines FROM trivet_stream";
         for (const sql of [sales, timelines]) t.comment([sql, ...(await company.rows(sql))].join("\n"));
         throw error;

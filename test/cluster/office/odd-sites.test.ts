@@ -130,41 +130,69 @@ for (const [engine, database] of Object.entries(databases))
       t.strictSame(await rows("SELECT sum(cents), count(gone_at) FROM sale WHERE site = 'dump'"), ["112 1"]);
     });
 
-    await t.test("a restored row does not overwrite another gone row with its key", async (t) => {
-      const sale = (op: string, receipt: number, cents: number) => ({
+    await t.test("a restored row overwrites no other row with its key", async (t) => {
+      const bill = (op: string, receipt: number, cents: number) => ({
         op,
         key: { id: 1 },
         row: { id: 1, receipt, cents },
       });
-      const start = reset("id", "receipt", "cents");
-      const empty = [start, { op: "complete", since: 1, rows: 0 }];
-      // A migration adds a row, so head office never sees its insert.
-      const migration = (receipt: number, cents: number) => [
-        start,
-        sale("snapshot", receipt, cents),
-        { op: "complete", since: 3, rows: 1 },
+      /** The reset has the id `since`. Head office never sees the insert of a row that first arrives this way. */
+      const snapshot = (since: number, ...rows: readonly object[]) => [
+        reset("id", "receipt", "cents"),
+        ...rows,
+        { op: "complete", since, rows: rows.length },
       ];
-      const [beforeFirst, duringSecond] = [
-        { timeline: "a", id: 2 },
-        { timeline: "b", id: 3 },
-      ];
-      await siteOf("twins")("bill", [...empty, ...migration(11, 9)]);
-      await siteOf("twins", { timeline: "b", ancestors: [beforeFirst] })("bill", [
-        ...empty,
-        ...migration(22, 5),
-        sale("update", 22, 6),
+      const play = (
+        site: string,
+        timeline: string,
+        history: Record<string, number>,
+        messages: readonly object[],
+      ) => {
+        const ancestors = Object.entries(history).map(([timeline, id]) => ({ timeline, id }));
+        return siteOf(site, { timeline, ancestors, keepPurged: ["bill"] })("bill", messages);
+      };
+      const billsOf = (site: string) =>
+        rows(
+          `SELECT receipt, cents, count(gone_at), count(purged_at) FROM bill WHERE site = '${site}' GROUP BY receipt, cents, _born ORDER BY _born`,
+        );
+
+      await play("twins", "a", {}, [...snapshot(1), ...snapshot(3, bill("snapshot", 11, 9))]);
+      await play("twins", "b", { a: 2 }, [
+        ...snapshot(1),
+        ...snapshot(3, bill("snapshot", 22, 5)),
+        bill("update", 22, 6),
       ]);
-      await siteOf("twins", { timeline: "c", ancestors: [beforeFirst, duringSecond] })("bill", [
-        start,
-        sale("snapshot", 22, 5),
-        { op: "complete", since: 1, rows: 1 },
-      ]);
+      await play("twins", "c", { a: 2, b: 3 }, snapshot(1, bill("snapshot", 22, 5)));
       t.strictSame(
-        await rows(
-          "SELECT receipt, cents, count(gone_at) FROM bill GROUP BY receipt, cents ORDER BY receipt",
-        ),
-        ["11 9 1", "22 5 0"],
+        await billsOf("twins"),
+        ["11 9 1 0", "22 5 0 0"],
+        "not an older gone row, if the row was corrected after the backup",
       );
+
+      const purge = { op: "delete", key: { id: 1 } };
+      await play("undone", "a", {}, [
+        ...snapshot(1),
+        bill("insert", 11, 9),
+        purge,
+        ...snapshot(5, bill("snapshot", 22, 5)),
+      ]);
+      await play("undone", "b", { a: 3 }, snapshot(1, bill("snapshot", 11, 9)));
+      await play("undone", "c", { a: 4 }, [reset("id", "receipt", "cents"), bill("insert", 33, 1)]);
+      t.strictSame(
+        await billsOf("undone"),
+        ["11 9 0 1", "22 5 1 0", "33 1 0 0"],
+        "not a purged row that an earlier restore had brought back",
+      );
+
+      await play("undone", "d", { a: 5 }, snapshot(1, bill("snapshot", 22, 5)));
+      await play("undone", "e", { a: 7 }, [reset("id", "receipt", "cents"), bill("insert", 22, 6)]);
+      t.strictSame(
+        await billsOf("undone"),
+        ["11 9 0 1", "22 6 0 0", "33 1 1 0"],
+        "and a REPLACE finds a row that was once revived",
+      );
+      await play("undone", "f", { a: 5, d: 3 }, [reset("id", "receipt", "cents"), bill("insert", 22, 7)]);
+      t.strictSame(await billsOf("undone"), ["11 9 0 1", "22 7 0 0", "33 1 1 0"], "on either timeline");
     });
 
     await t.test("a new primary key does not count the rows twice", async (t) => {
