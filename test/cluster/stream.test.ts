@@ -161,6 +161,8 @@ t.test("row changes reach readers on any box", async (t) => {
 
   await t.test("a reader is told what it has lost", async (t) => {
     await third.execute(["UPDATE sale SET what = hex(zeroblob(20000))"]);
+    // The stream is read from this follower's replica, which may apply the write after the leader has confirmed it.
+    await third.query("SELECT 1", "linearizable");
     const lines = await take(follow(third, "from=4"), ({ topic }) => topic !== undefined);
     const [, { id = 0, lost } = {}, message] = lines;
     t.ok(id > 4 && lost === id - 4 && message?.id === id + 1, JSON.stringify([id, lost, message?.id]));
