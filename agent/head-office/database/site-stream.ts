@@ -2,7 +2,7 @@ import type { StreamPosition } from "../../core/store/data/stream.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { type Batch, ID_LIMIT, type Receipt } from "../../services/fleet/private-message.ts";
 import type { Cells, Transaction } from "./database.ts";
-import type { Span } from "./fleet-table.ts";
+import type { Span } from "./row-set.ts";
 import type { Verified } from "./views.ts";
 
 /** A site that was restored every week for twenty years stays below this. A position must remain a safe integer. */

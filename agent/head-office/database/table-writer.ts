@@ -7,8 +7,9 @@ import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Batch, SentMessage } from "../../services/fleet/private-message.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";
 import { storable, type Transaction } from "./database.ts";
-import { FleetTable, type Source } from "./fleet-table.ts";
+import { FleetTable } from "./fleet-table.ts";
 import { parseChange } from "./parse-change.ts";
+import type { Source } from "./row-set.ts";
 import type { SiteEvent } from "./schema.ts";
 import type { SiteStream, TableState } from "./site-stream.ts";
 
