@@ -245,6 +245,12 @@ t.test("samples from the conformance areas", async (t) => {
       one.apply(listOf(large("high", { priorityClassName: "high" }))),
     );
     t.match(await one.kubectl(`wait --for=condition=Ready pod/high ${WAIT}`), "condition met");
+    t.equal(
+      await one.kubectl("get pods --field-selector=metadata.name=low,status.phase=Running -o name"),
+      "",
+    );
+    // The scheduler reuses a pod's resources as soon as the pod has stopped. The kubelet deletes the object later.
+    await one.kubectl(`wait --for=delete pod/low ${WAIT}`);
     await t.rejects(one.kubectl("get pod low"), /NotFound/);
   });
 
