@@ -27,7 +27,7 @@ export function drawObjectMix(random: SimRandom, absences: SimRandom): ObjectMix
   const isUsed = random.isTrue(0.4);
   return {
     clients: isUsed ? 1 + random.below(3) : 0,
-    watchers: isUsed ? 1 + random.below(3) : 0,
+    watchers: isUsed ? 2 + random.below(3) : 0,
     thinkMs: random.magnitude(5, 500),
     timeoutMs: random.magnitude(200, 8_000),
     names: 1 + random.below(3),
