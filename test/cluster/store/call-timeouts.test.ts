@@ -8,6 +8,7 @@ import { BlockingAllowance } from "../../../agent/core/store/worker/call-timeout
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "../../unit/store/query.ts";
 import { entry, StoreNode, statement } from "../../unit/store/store-node.ts";
+import { QueryClock } from "./query-clock.ts";
 
 t.test(
   "queries may block writes for one second at a time, and for a limited share of the time",
@@ -26,7 +27,8 @@ t.test(
 );
 
 t.test("a series of endless queries blocks writes for less time with each query", async (t) => {
-  const node = await StoreNode.create();
+  const clock = new QueryClock();
+  const node = await StoreNode.create({ clock });
   t.teardown(() => node.remove());
   const { store } = node;
   const ask = (sql: string): Promise<unknown> =>
@@ -41,11 +43,13 @@ t.test("a series of endless queries blocks writes for less time with each query"
   const waitedMs: number[] = [];
   for (let nth = 0; nth < 3; nth++) {
     const endless = `WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT sum(x) AS a${nth} FROM c`;
-    const { message } = await ask(endless).then(
+    const { message } = await clock.during(store, ask(endless)).then(
       () => new Error("it has ended"),
       (error: Error) => error,
     );
     waitedMs.push(Number(/blocking other writes for (\d+) ms/.exec(message)?.[1]));
+    // Reads are now paused. Let the pause pass.
+    clock.advance(READ_BLOCKING_MS_MIN / READ_BLOCKING_SHARE);
   }
   await ask("SELECT a FROM t");
   isOver = true;
@@ -61,7 +65,8 @@ t.test("a series of endless queries blocks writes for less time with each query"
 t.test(
   "a write overtakes queries that are queued in the worker, and they all get their own result",
   async (t) => {
-    const node = await StoreNode.create();
+    const clock = new QueryClock();
+    const node = await StoreNode.create({ clock });
     t.teardown(() => node.remove());
     const { store } = node;
     await store.apply([entry(1, ["CREATE TABLE t (a)"])]);
@@ -72,7 +77,11 @@ t.test(
         timeoutMs: DEADLINE_MS,
       }),
     );
-    await store.apply([entry(2, ["INSERT INTO t VALUES (1)"])]);
+    const writing = store.apply([entry(2, ["INSERT INTO t VALUES (1)"])]);
+    // The store makes way for the write at its first check after `SLOW_CALL_MS`.
+    await clock.tick(store);
+    await clock.tick(store);
+    await writing;
     const rows = (await Promise.all(queries)).map(([result]) =>
       result?.kind === "rows" ? result.values[0] : [],
     );

@@ -1,6 +1,7 @@
 import { stat } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
+import { SLOW_CALL_MS } from "../../../agent/core/store/data/limits.ts";
 import type { SqlStatement, SqlWrite } from "../../../agent/core/store/data/types.ts";
 import type { DryRunResult } from "../../../agent/core/store/store.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
@@ -15,6 +16,7 @@ import {
   sqlWrite,
   statement,
 } from "../../unit/store/store-node.ts";
+import { QueryClock } from "./query-clock.ts";
 
 const MIB = 1024 * 1024;
 const SHORT_MS = 300;
@@ -25,15 +27,18 @@ function write(...sql: readonly string[]): readonly SqlStatement[] {
 }
 
 t.test("dryRun() of an endless write", async (t) => {
-  const node = await StoreNode.create();
+  const clock = new QueryClock();
+  const node = await StoreNode.create({ clock });
   t.teardown(() => node.remove());
+  const dryRunBriefly = (...statements: readonly SqlStatement[]): Promise<void> =>
+    clock.during(node.store, node.dryRun(statements, SHORT));
   await node.execute(["CREATE TABLE t (a)"]);
 
   t.test("fails with too-expensive, and every apply() before and after takes effect once", async (t) => {
     const applied = [2, 3].map((index) =>
       applyAll(node.store, [entry(index, [`INSERT INTO t VALUES (${index})`])]),
     );
-    const dryRunResult = t.rejects(node.dryRun([ENDLESS_WRITE], SHORT), {
+    const dryRunResult = t.rejects(dryRunBriefly(ENDLESS_WRITE), {
       code: "too-expensive",
       message: /write timed out after 300 ms and was not applied.*Simplify.*smaller writes/,
     });
@@ -62,8 +67,7 @@ t.test("dryRun() of an endless write", async (t) => {
       "CREATE TABLE u (a)",
     ];
     for (const sql of before) {
-      const statements = [...write(sql), ENDLESS_WRITE];
-      await t.rejects(node.dryRun(statements, SHORT), { code: "too-expensive" }, sql);
+      await t.rejects(dryRunBriefly(statement(sql), ENDLESS_WRITE), { code: "too-expensive" }, sql);
       await node.rows("SELECT 1");
     }
     const inTransaction = [...write("INSERT INTO missing VALUES (1)"), ENDLESS_WRITE];
@@ -74,7 +78,7 @@ t.test("dryRun() of an endless write", async (t) => {
     const atZero = statement(
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE unixepoch('now') = 0) SELECT count(*) FROM c",
     );
-    await t.rejects(node.dryRun([atZero], SHORT), { code: "too-expensive" });
+    await t.rejects(dryRunBriefly(atZero), { code: "too-expensive" });
     await node.rows("SELECT 1");
     await t.resolves(node.dryRun([atZero], { timeMs: 1_000 }));
   });
@@ -94,8 +98,9 @@ t.test("dryRun() of an endless write", async (t) => {
     const slow = node.execute([
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 400000) SELECT x FROM c",
     ]);
-    const options = { timeoutMs: 0.0625 };
-    await t.rejects(node.dryRun([ENDLESS_WRITE], options), {
+    const queued = node.dryRun([ENDLESS_WRITE], { timeoutMs: 0.0625 });
+    clock.advance(SLOW_CALL_MS);
+    await t.rejects(queued, {
       code: "store-busy",
       message: /after 0 ms waiting/,
     });
@@ -266,11 +271,12 @@ t.test("dryRun() waits for an endless query no longer than an entry would", asyn
 });
 
 t.test("dryRun() of expressions that cost far more than their text", async (t) => {
-  const node = await StoreNode.create();
+  const clock = new QueryClock();
+  const node = await StoreNode.create({ clock });
   t.teardown(() => node.remove());
   await node.execute(["CREATE TABLE t (a)"]);
   const slow = "INSERT INTO t VALUES (instr(hex(zeroblob(8000000)), hex(zeroblob(4000000)) || '1'))";
-  await t.rejects(node.dryRun([statement(slow)], SHORT), { code: "too-expensive" });
+  await t.rejects(clock.during(node.store, node.dryRun([statement(slow)], SHORT)), { code: "too-expensive" });
   const columns = Array.from({ length: 40 }, (_, nth) => `c${nth}`);
   await node.execute([`CREATE TABLE wide (${columns.join(", ")})`]);
   const large = `INSERT INTO wide VALUES (${columns.map(() => "hex(zeroblob(8000000))").join(", ")})`;

@@ -2,8 +2,10 @@ import { execFile } from "node:child_process";
 import { mkdtemp, open, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
+import { SLOW_CALL_MS } from "../../../agent/core/store/data/limits.ts";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { StallTimer } from "../../../agent/core/store/worker/stall-timer.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
@@ -45,6 +47,10 @@ t.test("a store with a hung disk counts as silent until it resumes, even if call
   const faults = join(node.directory, "faults");
   await writeFile(faults, "hang");
   const hanging = Promise.all([store.apply([entry(3, ["INSERT INTO t VALUES (2)"])]), store.checkpoint()]);
+  // Opening a pipe blocks until its other end is open. That is the worker, which then hangs until the pipe is closed.
+  const worker = await open(pipe, "w");
+  // Take the responses that the worker sent before it hung.
+  await setImmediate();
   const query = (): Promise<unknown> => runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: 50 });
   const isSilentFor = (ms: number): Promise<true> =>
     until(`silent for ${ms} ms`, DEADLINE_MS, async () => (store.silentMs > ms ? true : null));
@@ -54,7 +60,7 @@ t.test("a store with a hung disk counts as silent until it resumes, even if call
   t.ok(silentMs > 100, "a caller that gives up does not count as a response");
   await until("it counts as hung", DEADLINE_MS, async () => (store.hungMs > 300 ? true : null));
   await rm(faults);
-  await writeFile(pipe, "");
+  await worker.close();
   await hanging;
   await runQuery(store, [statement("SELECT a FROM t")], { timeoutMs: DEADLINE_MS });
   await until("everything is answered", DEADLINE_MS, async () => (store.silentMs === 0 ? true : null));
@@ -69,7 +75,6 @@ t.test("opening a store has no timeout", async (t) => {
   const clock = new ManualClock();
   const logger = { log: () => undefined };
   const opening = openSqliteStore({ directory, clock, logger, workerUrl: faultyWorker });
-  // Opening a pipe blocks until its other end is open. That is the worker, which then hangs until the pipe is closed.
   const worker = await open(pipe, "w");
   clock.advance(3_600_000);
   await rm(faults);
@@ -80,25 +85,21 @@ t.test("opening a store has no timeout", async (t) => {
 });
 
 t.test("a store does not count as silent during a slow query", async (t) => {
-  const node = await StoreNode.create();
+  const clock = new ManualClock();
+  const node = await StoreNode.create({ clock });
   t.teardown(() => node.remove());
   const { store } = node;
-  let silentMsMax = 0;
-  let isOver = false;
   const endless = t.rejects(runQuery(store, [ENDLESS], { timeoutMs: 2_000 }), {
     code: "query-timeout",
   });
-  const watched = until("the end of the query", DEADLINE_MS, async () => {
-    if (isOver) return true;
-    silentMsMax = Math.max(silentMsMax, store.silentMs);
-    return null;
-  });
+  clock.advance(SLOW_CALL_MS);
+  await until("the query has started", DEADLINE_MS, async () => (store.silentMs === 0 ? true : null));
+  clock.advance(2_000 - 2 * SLOW_CALL_MS);
+  t.equal(store.silentMs, 0);
+  clock.advance(SLOW_CALL_MS);
   await endless;
-  isOver = true;
-  await watched;
-  t.ok(silentMsMax < 1_000, `${silentMsMax} ms`);
-  const atEndMs = store.silentMs;
-  t.ok(atEndMs < 1_000, `the query's duration does not count against the next thread: ${atEndMs} ms`);
+  t.equal(store.silentMs, 0, "the query's duration does not count against the next thread");
+  clock.advance(1);
   await until("the next thread", DEADLINE_MS, async () => (store.silentMs === 0 ? true : null));
 });
 

@@ -19,7 +19,7 @@ import type {
 import { quoteName } from "../../../agent/core/store/sql/sql-tokens.ts";
 import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../../agent/core/store/store.ts";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
-import { systemClock } from "../../../agent/platform/clock.ts";
+import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { runQuery } from "./query.ts";
@@ -128,10 +128,10 @@ export class StoreNode {
   }
 
   static async create(
-    options: { readonly workerUrl?: URL; readonly logger?: Logger } = {},
+    options: { readonly workerUrl?: URL; readonly logger?: Logger; readonly clock?: Clock } = {},
   ): Promise<StoreNode> {
     const directory = await mkdtemp(join(tmpdir(), "trivet-store-"));
-    const store = await openStore(directory, options.workerUrl, options.logger);
+    const store = await openStore(directory, options.workerUrl, options.logger, options.clock);
     return new StoreNode(directory, store, options.workerUrl);
   }
 
@@ -235,8 +235,13 @@ export class StoreNode {
   }
 }
 
-function openStore(directory: string, workerUrl: URL | undefined, logger: Logger = silent): Promise<Store> {
-  return openSqliteStore({ directory, logger, clock: systemClock, ...(workerUrl && { workerUrl }) });
+function openStore(
+  directory: string,
+  workerUrl: URL | undefined,
+  logger: Logger = silent,
+  clock: Clock = systemClock,
+): Promise<Store> {
+  return openSqliteStore({ directory, logger, clock, ...(workerUrl && { workerUrl }) });
 }
 
 function only(results: CommandResult): StatementResult {
