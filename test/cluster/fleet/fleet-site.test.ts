@@ -185,10 +185,20 @@ t.test("a site in its fleet", async (t) => {
 
   await t.test("a box keeps the uplink during an election, and reports nothing meanwhile", async (t) => {
     const { client, site, reconcile } = await start(t, async () => []);
-    const reports: unknown[] = [];
-    client.on("message", (_, payload, { retain }) => retain || reports.push(payload));
-    await client.subscribeAsync(TOPICS.status);
+    const messages: string[] = [];
+    client.on("message", (topic, payload) =>
+      messages.push(topic === TOPICS.status ? "report" : `${payload}`),
+    );
+    const untilReceived = (message: string): Promise<true> =>
+      until(`"${message}" has arrived`, DEADLINE_MS, async () => messages.includes(message) || null);
+    await client.subscribeAsync([TOPICS.status, TOPICS.online]);
+    await Promise.all([untilReceived("online"), untilReceived("report")]);
     reconcile(null);
+    // An earlier report may still be on its way. The site corrects a false "offline" on the same connection, and so after that report.
+    messages.length = 0;
+    await client.publishAsync(TOPICS.online, "offline", { qos: 1 });
+    await untilReceived("online");
+    messages.length = 0;
     await client.publishAsync(TOPICS.pollSite, "0", { qos: 1 });
     await publish(client, { version: 1 });
     await until(
@@ -196,10 +206,10 @@ t.test("a site in its fleet", async (t) => {
       DEADLINE_MS,
       async () => site.report?.seen.fleet === 1 || null,
     );
-    t.strictSame(reports, [], "another side of the site may have a quorum");
+    t.strictSame(messages, [], "another side of the site may have a quorum");
     reconcile("n1");
     await client.publishAsync(TOPICS.pollSite, "0", { qos: 1 });
-    await until("it reports again", DEADLINE_MS, async () => reports.length > 0 || null);
+    await untilReceived("report");
   });
 
   await t.test("the broker switches to a certificate from another authority, at the same URL", async (t) => {
