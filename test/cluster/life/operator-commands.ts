@@ -53,13 +53,14 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
   });
 
   await t.test("trivet node list", async (t) => {
-    t.match(await runTrivet(["node", "list", ...api]), {
+    const leader = await cluster.untilLed();
+    t.match(await runTrivet(["node", "list", "--api", leader.url]), {
       code: 0,
-      stdout: new RegExp(`${agent.name} +leader`),
+      stdout: new RegExp(`${leader.name} +leader`),
     });
-    const { stdout } = await runTrivet(["node", "list", "--json", ...api]);
-    t.match(JSON.parse(stdout), [{ name: agent.name, isLeader: true, isUp: true, role: "voter" }, {}, {}]);
-    const [follower] = cluster.agents.filter(({ url }) => url !== agent.url);
+    const { stdout } = await runTrivet(["node", "list", "--json", "--api", leader.url]);
+    t.match(JSON.parse(stdout), [{ name: leader.name, isLeader: true, isUp: true, role: "voter" }, {}, {}]);
+    const [follower] = cluster.agents.filter((each) => each !== leader);
     const asked = await runTrivet(["node", "list", "--json", "--api", follower?.url ?? ""]);
     const behind = (JSON.parse(asked.stdout) as { behind: number | null }[]).map((node) => node.behind);
     t.strictSame(behind.filter(Number.isInteger).length, 2, "any node reports how far the followers lag");
