@@ -1,4 +1,5 @@
 import type { DurableLog, UnopenedLog } from "../../../agent/core/log/durable-log.ts";
+import { findLog } from "../../../agent/core/log/log-recovery.ts";
 import type { LogContent } from "../../../agent/core/log/log-types.ts";
 import { logLost } from "../../../agent/core/membership/data/data-directory-errors.ts";
 import type { DamagedData, Storage } from "../../../agent/core/membership/data/open-storage.ts";
@@ -86,6 +87,7 @@ export class SimStorage implements DamagedData {
     try {
       this.#assertOneHistory(store, content);
       const { log, recovered } = await open();
+      if (recovered.tornBytes > 0) await this.#checkWiped();
       machine.env.watch.logOf(data.memberId).opened(recovered);
       this.#log = log;
       this.#store = store;
@@ -154,6 +156,13 @@ export class SimStorage implements DamagedData {
       );
       throw error;
     }
+  }
+
+  /** Checks W4 of `FoundLog`. The remains of a torn batch do harm only after a rare series of writes and crashes, so look for them now. */
+  async #checkWiped(): Promise<void> {
+    // Read a copy, which has no faults and takes no time.
+    const { torn } = await findLog(this.#data.disk.copy());
+    check(torn === undefined, () => `node ${this.#options.machine.number} has kept a torn batch in its log`);
   }
 
   #empty(): void {
