@@ -17,13 +17,6 @@ const FILL = `WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LI
 
 const SUMS = "SELECT count(*), sum(id), min(what), max(what) FROM sale";
 
-/** rqlite's own client, with the deadline of these tests. Its `load` has no option to change the default of 30 seconds. */
-class BackupClient extends BackupApiClient {
-  override fetch(options: object): Promise<unknown> {
-    return super.fetch({ ...options, timeout: DEADLINE_MS });
-  }
-}
-
 /** Checks that every node returns `expected`, and that none has detected a divergence. */
 async function requireSame(t: Test, cluster: TestCluster, expected: unknown): Promise<void> {
   await cluster.untilEqual();
@@ -52,7 +45,7 @@ t.test("the whole database can be backed up and restored", async (t) => {
   t.teardown(() => cluster.end());
   const [first, second, third] = cluster.agents;
   if (first === undefined || second === undefined || third === undefined) throw new Error("three agents");
-  const clients = new BackupClient([third.url]);
+  const clients = new BackupApiClient([third.url]);
   await first.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)"]);
   for (let rows = 0; rows < ROWS; rows += 10_000) {
     t.match(await first.executeSlow([FILL], "?timeout=60s"), { results: [{ rows_affected: 10_000 }] });

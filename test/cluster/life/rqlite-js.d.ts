@@ -37,7 +37,5 @@ declare module "rqlite-js" {
     constructor(hosts: readonly string[]);
     backup(format?: "sql" | "dump"): Promise<Readable>;
     load(data: Uint8Array | string, format?: "sql" | "dump"): Promise<Readable>;
-    /** Sends each request. */
-    fetch(options: { readonly timeout?: number }): Promise<unknown>;
   }
 }
