@@ -194,7 +194,12 @@ t.test("damaged data is repaired automatically", async (t) => {
         await cluster.untilLed();
         // The cluster may have written entries of its own before the power cut.
         const { lastIndex } = (await holder.status()).raft;
-        t.match(await holder.administer("/cluster/recover"), {
+        // This node is outside the election, and learns its result only from the leader's next announcement.
+        const refusal = await until("it has heard of the leader", DEADLINE_MS, async () => {
+          const answer = await holder.administer("/cluster/recover");
+          return String(answer.error).includes("have no leader") ? null : answer;
+        });
+        t.match(refusal, {
           ...{ status: 409, code: "two-histories" },
           error: new RegExp(
             `is at entry ${lastIndex}, .*leader \\((${behind.name}|${loser.name})\\) is at entry`,
