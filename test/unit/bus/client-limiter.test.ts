@@ -1,8 +1,10 @@
+import { Socket } from "node:net";
 import t from "tap";
 import { BrokerAccess } from "../../../agent/core/bus/broker/broker-access.ts";
 import { ClientLimiter, ConnectionQuota } from "../../../agent/core/bus/broker/client-limiter.ts";
 import { TopicFanout } from "../../../agent/core/bus/broker/topic-fanout.ts";
 import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
+import { encodePublish } from "../../../agent/core/bus/mqtt-frames.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
 t.test("ConnectionQuota", async (t) => {
@@ -68,6 +70,35 @@ t.test("ClientLimiter", async (t) => {
     for (let nth = 0; nth < 2_000; nth++) pace.spend(`other ${nth}`, 1);
     t.equal(pace.mayConnect("first"), true);
   });
+});
+
+t.test("a watched connection yields to other work, however its flood is split into chunks", async (t) => {
+  const floods = [
+    { payloadBytes: 16 * 1024, packetsPerTurn: 2 },
+    { payloadBytes: 0, packetsPerTurn: 128 },
+  ];
+  for (const { payloadBytes, packetsPerTurn } of floods) {
+    const clock = new ManualClock();
+    const socket = Object.assign(new Socket(), { _read: () => undefined });
+    const limits = { ...DEFAULT_BUS_LIMITS, brokerPacketsPerSecondMax: 1_000_000 };
+    clock.advance(1_000);
+    new ClientLimiter(limits, clock).watch(socket, limits.packetBytesMax);
+    const packet = encodePublish("flood", Buffer.alloc(payloadBytes));
+    const received: Buffer[] = [];
+    const read = (): void => {
+      const bytes: Buffer | null = socket.read();
+      if (bytes !== null) received.push(bytes);
+    };
+    socket.on("readable", read);
+    // libuv and TLS deliver many chunks in one turn of the event loop, and aedes reads each before the next arrives.
+    for (let nth = 0; nth < 200; nth++) {
+      socket.push(packet);
+      read();
+    }
+    t.ok(received.length <= packetsPerTurn, `${received.length} packets of ${packet.length} bytes in a turn`);
+    clock.advance(1);
+    t.equal(Buffer.concat(received).length, 200 * packet.length, "the rest arrives in later turns");
+  }
 });
 
 t.test("BrokerAccess limits the retained presence of each address", async (t) => {

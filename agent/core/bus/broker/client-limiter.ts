@@ -7,6 +7,8 @@ import { formatEndpoint } from "../open-broker-client.ts";
 
 /** The number of packets that a connection may process before it yields to other work, including Raft. */
 const PACKETS_AT_ONCE = 128;
+/** This many bytes count as one more of those packets, so a connection also yields after 32 KiB. */
+const BYTES_PER_PACKET = 256;
 /** Accepting a connection counts as this many packets against the rate limit of the client's address. */
 const CONNECTION_COST = 50;
 /** A useless datagram, such as one that fails to decrypt, counts as this many packets. */
@@ -132,12 +134,17 @@ interface FairReaderOptions {
   readonly shortcut: Shortcut;
 }
 
-/** Replaces a socket's `read` method, so that aedes gets the data in batches of at most `PACKETS_AT_ONCE` packets. */
+/**
+ * Replaces a socket's `read` method, so that aedes gets the data in batches of at most `PACKETS_AT_ONCE` packets, and the connection yields
+ * once it has done that much work. The work adds up across reads, because a socket can deliver 2 MiB in small chunks within one turn.
+ */
 class FairReader {
   readonly #options: FairReaderOptions;
   readonly #guard: FrameGuard;
   readonly #readAll: Socket["read"];
   #rest: Buffer | null = null;
+  /** The work since the last pause, in packets. */
+  #work = 0;
   #isPaused = false;
   #timer: Timer | null = null;
 
@@ -174,14 +181,18 @@ class FairReader {
       return null;
     }
     this.#rest = taken < bytes.length ? bytes.subarray(taken) : null;
-    const waitMs = spend(handled + this.#guard.packets - known);
+    const packets = handled + this.#guard.packets - known;
+    const waitMs = spend(packets);
+    this.#work += packets + chunk.length / BYTES_PER_PACKET;
     // Pause until at least the next turn of the event loop. Otherwise aedes would read more while it is still processing this batch.
-    if (this.#rest !== null || socket.readableLength > 0 || waitMs > 0) this.#pause(waitMs);
+    const hasMore = this.#rest !== null || socket.readableLength > 0;
+    if (hasMore || this.#work >= PACKETS_AT_ONCE || waitMs > 0) this.#pause(waitMs);
     return taken === 0 ? null : bytes.subarray(0, taken);
   }
 
   #pause(waitMs: number): void {
     this.#isPaused = true;
+    this.#work = 0;
     if (waitMs > 0) this.#timer = this.#options.clock.setTimer(waitMs, () => this.#resume());
     else this.#options.clock.defer(() => this.#resume());
   }
