@@ -3,8 +3,8 @@ import { syncBuiltinESMExports } from "node:module";
 import { isDeepStrictEqual } from "node:util";
 
 /**
- * Loaded first in the process of each test file. It switches off what tap does at a high cost and no test needs, and
- * makes a late error fail the file.
+ * Loaded first in the process of each test file. It switches off what tap does at a high cost and no test needs, runs
+ * teardowns before a test's directory is removed, and makes a late error fail the file.
  *
  * tap tracks which test each promise belongs to, which takes most of the time of a test with many promises. An uncaught error fails its
  * file without that, too.
@@ -28,8 +28,13 @@ Object.assign(Assertions.prototype, {
   },
 });
 
-// tap only prints an error that comes after the end of its report, and exits with 0.
+// tap cleans up in the order in which a test first calls `t.testdir()` and `t.teardown()`, so it may remove the directory of an agent that
+// is still writing. An empty first teardown puts all teardowns first. Unlike `teardown`, its alias `after` does not end the root test early.
 const { t } = await import("tap");
+t.after(() => undefined);
+t.beforeEach((t) => t.after(() => undefined));
+
+// tap only prints an error that comes after the end of its report, and exits with 0.
 process.on("exit", () => {
   if (t.results?.ok === false) process.exitCode ||= 1;
 });

@@ -82,6 +82,16 @@ t.test("runFiles() fails a file that has an error after its report has ended", a
   t.match(output, /FAIL thrown: exited with code 1.*too late/s);
 });
 
+t.test("a test's directory outlives its teardown, even if the test made the directory first", async (t) => {
+  const { output } = await run(t, {
+    tidy: `${TAP} import { readdirSync } from "node:fs";
+      const use = (t) => { const directory = t.testdir(); t.teardown(() => readdirSync(directory)); t.pass(); };
+      use(t);
+      t.test("outer", async (t) => { use(t); await t.test("inner", async (t) => use(t)); });`,
+  });
+  t.match(output, "Assertions: 3 passed, 0 failed, 0 skipped\nFiles: 1 passed");
+});
+
 t.test("a merged file runs the tests of a file that loads slowly, after one with a teardown", async (t) => {
   const test = `t.test("one", async (t) => t.pass());`;
   const directory = t.testdir({
