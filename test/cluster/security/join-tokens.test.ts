@@ -33,6 +33,18 @@ t.test("JoinTokens", async (t) => {
     t.strictSame(await look(), [], "also if the clock stands still");
   });
 
+  t.test("can be revoked while the leader is writing their expiry date", async (t) => {
+    const leader = leaderAt(objects, 50 * YEAR_MS);
+    const id = await leader.tokens.add(newTokenKey(), { uses: 1, ttlMs: HOUR_MS });
+    const overtaken = new JoinTokens({
+      get: (...args) => objects.get(...args),
+      list: (...args) => objects.list(...args),
+      write: (...args) => leader.look().then(() => objects.write(...args)),
+    });
+    t.equal(await overtaken.revoke(id), id);
+    t.strictSame(await leader.look(), []);
+  });
+
   t.test("expire immediately if their record cannot be read", async (t) => {
     const key = { kind: "token", namespace: "", name: "damaged" };
     await objects.write([{ kind: "put", key, body: Buffer.from("{x"), revision: 0 }], { timeoutMs: HOUR_MS });

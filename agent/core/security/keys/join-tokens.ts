@@ -120,11 +120,14 @@ export class JoinTokens {
 
   /** Revokes the token whose id starts with `wanted`. Rejects with `unknown-token` unless exactly one matches, or like `ObjectsService`. */
   async revoke(wanted: string): Promise<string> {
-    const found = (await this.list()).filter(({ id }) => wanted !== "" && id.startsWith(wanted));
-    const [token] = found;
-    if (token === undefined || found.length > 1) throw unknownToken(wanted, found.length);
-    await this.#write([deleteToken(token)]);
-    return token.id;
+    // Retry on a conflict, because the leader writes a new token's expiry date, and a joining node records its use.
+    return retryConflict(async () => {
+      const found = (await this.list()).filter(({ id }) => wanted !== "" && id.startsWith(wanted));
+      const [token] = found;
+      if (token === undefined || found.length > 1) throw unknownToken(wanted, found.length);
+      await this.#write([deleteToken(token)]);
+      return token.id;
+    });
   }
 
   /**
