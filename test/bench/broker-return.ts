@@ -1,4 +1,4 @@
-import { untilServed } from "../cluster/network/until-served.ts";
+import { untilServed } from "../harness/clients/until-served.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";
 import { TestCluster } from "../harness/test-cluster.ts";

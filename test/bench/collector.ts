@@ -9,7 +9,7 @@ import { signDocument } from "../../agent/services/fleet/document/fleet-document
 import { sealBatch } from "../../agent/services/fleet/private-message.ts";
 import { signJson } from "../../agent/services/fleet/signature.ts";
 import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
-import { CollectorProcess } from "../cluster/office/company.ts";
+import { CollectorProcess } from "../harness/fleet/company.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { logPath } from "../harness/logs.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";

@@ -9,8 +9,8 @@ import {
   openBus,
   presenceMessageOf,
   urlOf,
-} from "../unit/bus/bus-fixture.ts";
-import { nodeWithCertificate } from "../unit/security/node-with-certificate.ts";
+} from "../harness/bus/bus-fixture.ts";
+import { nodeWithCertificate } from "../harness/bus/node-with-certificate.ts";
 
 /**
  * Measures an append and its response between two nodes in this process, over their brokers, with and without TLS. It also measures the

@@ -3,7 +3,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { PUT_REQUEST } from "../../agent/core/store/data/kv-messages.ts";
-import { below, EtcdClient, repeat, untilEvents } from "../cluster/etcd/etcd-client.ts";
+import { below, EtcdClient, repeat, untilEvents } from "../harness/etcd/etcd-client.ts";
 import { findProgram } from "../harness/programs.ts";
 import { CLIENTS, compare, compareLoad, KIB, printHead, warmUp } from "./compare.ts";
 import { type Contender, type Member, VALUE_BYTES } from "./contender.ts";

@@ -11,9 +11,9 @@ import { signJson } from "../../agent/services/fleet/signature.ts";
 import type { Enrolment } from "../../agent/services/fleet/site/enrolment.ts";
 import type { FleetReport } from "../../agent/services/fleet/site/fleet-report.ts";
 import { Uplink } from "../../agent/services/fleet/site/uplink.ts";
-import { selfSigned } from "../cluster/network/self-signed.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";
+import { selfSigned } from "../harness/self-signed.ts";
 import { testScope } from "../harness/test-scope.ts";
 import { until } from "../harness/until.ts";
 

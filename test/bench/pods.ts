@@ -1,5 +1,5 @@
 import { setTimeout as delay } from "node:timers/promises";
-import { repeat } from "../cluster/etcd/etcd-client.ts";
+import { repeat } from "../harness/etcd/etcd-client.ts";
 import { eventually, type Shop, WAIT_MS } from "../system/kubernetes/shop.ts";
 import { podSpecOf, workloadOf } from "../system/kubernetes/workloads.ts";
 import { CLIENTS, compare, median, printHead } from "./compare.ts";

@@ -3,8 +3,8 @@ import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { Watcher } from "../cluster/watcher.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
+import { Watcher } from "../harness/clients/watcher.ts";
 import { TestCluster } from "../harness/test-cluster.ts";
 import { memoryOf } from "./process-memory.ts";
 

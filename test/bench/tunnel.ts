@@ -1,5 +1,5 @@
 import { appendFile } from "node:fs/promises";
-import { Office } from "../cluster/remote/desk.ts";
+import { Office } from "../harness/fleet/desk.ts";
 import { DEADLINE_MS, until } from "../harness/until.ts";
 
 /** Measures a tunnel through Mosquitto with TLS, all on loopback. A real link adds its round trip to a request, and three to a new tunnel. */

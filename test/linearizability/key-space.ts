@@ -26,7 +26,7 @@ import {
   type KvStep,
   type ModelEvent,
   stepKv,
-} from "../unit/store/kv-model.ts";
+} from "../harness/store/kv-model.ts";
 import { checkLinearizable, describeVerdict } from "./check-linearizable.ts";
 import type { History, Model, Operation, Trace } from "./history.ts";
 

@@ -20,8 +20,13 @@ const CORES = availableParallelism();
 /** Each tier is a folder in `test/`. Most tests spend some of their time waiting, so there are more jobs than cores. */
 export const TIERS: Readonly<Record<string, Tier>> = {
   unit: { about: "needs only Node", jobs: CORES + 1, timeoutMs: 5 * DEADLINE_MS },
+  integration: {
+    about: "parts of the agent with real threads, sockets and programs such as Mosquitto",
+    jobs: 2 * CORES,
+    timeoutMs: 10 * DEADLINE_MS,
+  },
   cluster: {
-    about: "real agents, and programs such as Mosquitto",
+    about: "real agents",
     jobs: 2 * CORES,
     timeoutMs: 10 * DEADLINE_MS,
   },
@@ -32,7 +37,7 @@ export const TIERS: Readonly<Record<string, Tier>> = {
   },
 };
 
-/** Lists the compiled test files and their long forms. A file is named by its path in `test/`, without the suffix: `cluster/life`. */
+/** Lists the compiled test files and their long forms. A file is named by its path in `test/`, without the suffix: `unit/smoke`. */
 export function listTestFiles(): readonly TestFile[] {
   const files = readdirSync(projectPath(".build/test"), { recursive: true, encoding: "utf8" })
     .filter((path) => path.endsWith(SUFFIX))

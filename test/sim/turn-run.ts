@@ -17,7 +17,7 @@ import {
   type Transaction,
 } from "../../agent/services/update/transaction.ts";
 import { Turns } from "../../agent/services/update/turn.ts";
-import { MANIFEST } from "../unit/fleet/sample-release.ts";
+import { MANIFEST } from "../harness/fleet/sample-release.ts";
 import { check, Stuck } from "./checks/violation.ts";
 import { SimClock } from "./model/sim-clock.ts";
 import { SimRandom } from "./model/sim-random.ts";

@@ -2,7 +2,7 @@ import { execFile } from "node:child_process";
 import { existsSync, mkdirSync, readdirSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { ARCH, makeRelease } from "../cluster/kubernetes/archives.ts";
+import { ARCH, makeRelease } from "../harness/archives.ts";
 import { newDirectory } from "../harness/bundle.ts";
 import { needPrograms, needRoot, pathOf } from "../harness/programs.ts";
 import { projectPath } from "../harness/project.ts";

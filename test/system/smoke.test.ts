@@ -1,7 +1,7 @@
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
-import { makeKubernetesPackage } from "../cluster/kubernetes/archives.ts";
+import { makeKubernetesPackage } from "../harness/archives.ts";
 import { KEY_FILE, makePackage } from "../harness/bundle.ts";
 import { pathOf } from "../harness/programs.ts";
 import { type DebianHost, DebianHosts } from "./hosts/debian-hosts.ts";

@@ -4,11 +4,11 @@ import { createServer } from "node:net";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import t from "tap";
+import { DevProcess } from "../../harness/dev-process.ts";
+import { runEtcdctl } from "../../harness/etcd/etcd-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
-import { runEtcdctl } from "../etcd/etcd-cluster.ts";
-import { DevProcess } from "./dev-process.ts";
 
 needPrograms("etcdctl");
 

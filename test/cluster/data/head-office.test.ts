@@ -20,15 +20,15 @@ import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
+import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { Postgres } from "../../harness/postgres.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
+import { selfSigned } from "../../harness/self-signed.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { selfSigned } from "../network/self-signed.ts";
-import { publishOf, RawClient } from "./raw-client.ts";
 
 needPrograms("openssl");
 

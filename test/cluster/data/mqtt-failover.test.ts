@@ -1,9 +1,9 @@
 import { connectAsync, type MqttClient } from "mqtt";
 import { t } from "tap";
+import { MqttSite } from "../../harness/clients/mqtt-site.ts";
+import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { parameter } from "../../harness/parameter.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { MqttSite } from "./mqtt-site.ts";
-import { publishOf, RawClient } from "./raw-client.ts";
 
 const KILLS = parameter("KILLS", 3);
 

@@ -4,10 +4,10 @@ import { connectAsync } from "mqtt";
 import { generate, type IConnectPacket } from "mqtt-packet";
 import { t } from "tap";
 import { WebSocket } from "ws";
+import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { publishOf, RawClient } from "./raw-client.ts";
 
 const QUOTA_EXCEEDED = 0x97;
 

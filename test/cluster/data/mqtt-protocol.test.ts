@@ -8,6 +8,7 @@ import { promisify } from "node:util";
 import { connectAsync } from "mqtt";
 import { generate, type IConnectPacket, type Packet } from "mqtt-packet";
 import { t } from "tap";
+import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile, operate } from "../../harness/key-cluster.ts";
@@ -16,7 +17,6 @@ import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { publishOf, RawClient } from "./raw-client.ts";
 
 needPrograms("mosquitto_pub");
 

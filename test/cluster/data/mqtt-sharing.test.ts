@@ -2,10 +2,10 @@ import { randomBytes } from "node:crypto";
 import type { IClientOptions } from "mqtt";
 import { t } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { connectDevice, type Device, MqttSite } from "../../harness/clients/mqtt-site.ts";
+import { RawClient } from "../../harness/clients/raw-client.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { connectDevice, type Device, MqttSite } from "./mqtt-site.ts";
-import { RawClient } from "./raw-client.ts";
 
 const numbers = (count: number, from = 0): readonly string[] =>
   Array.from({ length: count }, (_, nth) => `${from + nth}`);

@@ -5,6 +5,8 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { generate, type Packet } from "mqtt-packet";
 import { t } from "tap";
+import { connectDevice } from "../../harness/clients/mqtt-site.ts";
+import { publishOf } from "../../harness/clients/raw-client.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
@@ -13,8 +15,6 @@ import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { connectDevice } from "./mqtt-site.ts";
-import { publishOf } from "./raw-client.ts";
 
 needPrograms("mosquitto", "mosquitto_pub");
 

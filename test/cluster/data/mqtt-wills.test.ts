@@ -1,8 +1,8 @@
 import { t } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { connectDevice, MqttSite } from "../../harness/clients/mqtt-site.ts";
+import { RawClient } from "../../harness/clients/raw-client.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { connectDevice, MqttSite } from "./mqtt-site.ts";
-import { RawClient } from "./raw-client.ts";
 
 t.test("wills on three boxes", async (t) => {
   const site = await MqttSite.start(t);

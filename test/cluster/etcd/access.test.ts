@@ -7,11 +7,11 @@ import { join } from "node:path";
 import { json } from "node:stream/consumers";
 import { t } from "tap";
 import { Authority } from "../../../agent/core/tls/authority.ts";
+import { below, EtcdClient } from "../../harness/etcd/etcd-client.ts";
+import { runEtcdctl, startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
 import { newKeyFile, operate, untilOneKey } from "../../harness/key-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
-import { below, EtcdClient } from "./etcd-client.ts";
-import { runEtcdctl, startEtcdCluster } from "./etcd-cluster.ts";
 
 needPrograms("etcdctl");
 

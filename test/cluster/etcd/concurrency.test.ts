@@ -16,10 +16,10 @@ import {
   PROCLAIM_REQUEST,
   UNLOCK_REQUEST,
 } from "../../../agent/services/etcd/concurrency.ts";
+import { below, type Call, frame, repeat } from "../../harness/etcd/etcd-client.ts";
+import { LONG_ELECTION_TIMEOUT, runEtcdctl, startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { below, type Call, frame, repeat } from "./etcd-client.ts";
-import { LONG_ELECTION_TIMEOUT, runEtcdctl, startEtcdCluster } from "./etcd-cluster.ts";
 
 needPrograms("etcdctl");
 

@@ -1,8 +1,8 @@
 import { spawn } from "node:child_process";
 import { type Test, t } from "tap";
+import { runEtcdctl, startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { runEtcdctl, startEtcdCluster } from "./etcd-cluster.ts";
 
 needPrograms("etcdctl");
 

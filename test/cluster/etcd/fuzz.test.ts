@@ -8,8 +8,6 @@ import {
   TXN_REQUEST,
   type TxnRequest,
 } from "../../../agent/core/store/data/kv-messages.ts";
-import { parameter, SEED } from "../../harness/parameter.ts";
-import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   below,
   type Call,
@@ -19,9 +17,11 @@ import {
   repeat,
   responsesOf,
   untilEvents,
-} from "./etcd-client.ts";
-import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "./etcd-cluster.ts";
-import { Garbage } from "./garbage.ts";
+} from "../../harness/etcd/etcd-client.ts";
+import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
+import { Garbage } from "../../harness/etcd/garbage.ts";
+import { parameter, SEED } from "../../harness/parameter.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const ROUNDS = parameter("ROUNDS", 100);
 const PING_WAIT_MS = parameter("PING_WAIT_MS", 0);

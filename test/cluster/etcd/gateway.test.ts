@@ -2,12 +2,12 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { connect } from "node:net";
 import { t } from "tap";
+import { repeat } from "../../harness/etcd/etcd-client.ts";
+import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
+import { base64, GatewayCall, type Json } from "../../harness/etcd/gateway-client.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { repeat } from "./etcd-client.ts";
-import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "./etcd-cluster.ts";
-import { base64, GatewayCall, type Json } from "./gateway-client.ts";
 
 needPrograms("etcd");
 

@@ -10,10 +10,6 @@ import {
 } from "../../../agent/core/store/data/kv-messages.ts";
 import { LEASE_LEASES_RESPONSE } from "../../../agent/services/etcd/messages.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
-import { freePorts } from "../../harness/free-ports.ts";
-import { parameter } from "../../harness/parameter.ts";
-import { reportTime } from "../../harness/time-goal.ts";
-import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   below,
   createRequest,
@@ -25,8 +21,12 @@ import {
   revisionOf,
   revisionsIn,
   untilEvents,
-} from "./etcd-client.ts";
-import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "./etcd-cluster.ts";
+} from "../../harness/etcd/etcd-client.ts";
+import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
+import { freePorts } from "../../harness/free-ports.ts";
+import { parameter } from "../../harness/parameter.ts";
+import { reportTime } from "../../harness/time-goal.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const WRITES = parameter("WRITES", 100);
 /** Each value is 500 KB. Even the short test run exceeds the 10 MB that Node allows a connection by default. */

@@ -20,8 +20,8 @@ import {
   responsesOf,
   revisionOf,
   untilEvents,
-} from "./etcd-client.ts";
-import { startEtcdCluster } from "./etcd-cluster.ts";
+} from "../../harness/etcd/etcd-client.ts";
+import { startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
 
 t.test("the etcd API, message by message", async (t) => {
   const { cluster, agents, portOf, connect } = await startEtcdCluster(t);

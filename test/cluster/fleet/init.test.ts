@@ -8,12 +8,12 @@ import { promisify } from "node:util";
 import { connectAsync } from "mqtt";
 import { type Test, t } from "tap";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import { LocalSite, WAIT_MS } from "../../harness/fleet/local-site.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
+import { readTree } from "../../harness/read-tree.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { LocalSite, WAIT_MS } from "../update/local-site.ts";
-import { readTree } from "./read-tree.ts";
 
 function desk(cwd: string) {
   const path = (name: string): string => join(cwd, name);

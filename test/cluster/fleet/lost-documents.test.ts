@@ -10,13 +10,13 @@ import { signDocument } from "../../../agent/services/fleet/document/fleet-docum
 import { idOfKey, parseSigningKey } from "../../../agent/services/fleet/signature.ts";
 import { type FleetReport, hashDocument } from "../../../agent/services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { BASE_VERSION, scriptedFleet } from "../../harness/fleet/scripted-fleet.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { OwnBrokerDesk } from "./own-broker.ts";
-import { BASE_VERSION, scriptedFleet } from "./scripted-fleet.ts";
 
 needPrograms("openssl");
 

@@ -1,8 +1,8 @@
 import t from "tap";
+import { Till, WAIT_MS } from "../../harness/fleet/desk.ts";
 import { NatsCluster } from "../../harness/nats-cluster.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { Till, WAIT_MS } from "../remote/desk.ts";
 import { OwnBrokerDesk } from "./own-broker.ts";
 
 needPrograms("nats-server", "openssl");

@@ -6,11 +6,11 @@ import { join } from "node:path";
 import type { Test } from "tap";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE, programEnv } from "../../harness/bundle.ts";
+import { Desk, WAIT_MS } from "../../harness/fleet/desk.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto, type MosquittoOptions } from "../../harness/mosquitto.ts";
+import { selfSigned } from "../../harness/self-signed.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { selfSigned } from "../network/self-signed.ts";
-import { Desk, WAIT_MS } from "../remote/desk.ts";
 
 const OFFICE = { operator: "boss", rollout: "steps", collector: "rows" };
 

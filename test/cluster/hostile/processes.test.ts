@@ -11,13 +11,8 @@ import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
+import { openLoopback, say, withoutMulticast } from "../../harness/bus/loopback-multicast.ts";
 import { freePorts } from "../../harness/free-ports.ts";
-import { newKeyFile } from "../../harness/key-cluster.ts";
-import { needPrograms } from "../../harness/programs.ts";
-import { runTrivet } from "../../harness/run-trivet.ts";
-import { until } from "../../harness/until.ts";
-import { openLoopback, say, withoutMulticast } from "../discovery/loopback-multicast.ts";
-import { selfSigned } from "../network/self-signed.ts";
 import {
   type Attack,
   CONNACK,
@@ -35,7 +30,12 @@ import {
   serve,
   TWO_BYTES,
   WAIT_MS,
-} from "./attacks.ts";
+} from "../../harness/hostile-servers.ts";
+import { newKeyFile } from "../../harness/key-cluster.ts";
+import { needPrograms } from "../../harness/programs.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import { selfSigned } from "../../harness/self-signed.ts";
+import { until } from "../../harness/until.ts";
 
 needPrograms("openssl");
 

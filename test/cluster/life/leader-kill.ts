@@ -1,8 +1,8 @@
 import type { Test } from "tap";
+import { checkKept, createKept, startWriters, stopWriters } from "../../harness/clients/kept-rows.ts";
 import { parameter } from "../../harness/parameter.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { checkKept, createKept, startWriters, stopWriters } from "../kept-rows.ts";
 
 const KILLS = parameter("KILLS", 3);
 const KILLS_OF_ALL = parameter("KILLS_OF_ALL", 2);

@@ -1,8 +1,8 @@
 import type { Test } from "tap";
+import { insertKept, putNote, SessionWriter } from "../../harness/clients/session-writer.ts";
+import { Watcher } from "../../harness/clients/watcher.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { insertKept, putNote, SessionWriter } from "../session-writer.ts";
-import { Watcher } from "../watcher.ts";
 
 const KILLS = 6;
 const WRITERS = 15;

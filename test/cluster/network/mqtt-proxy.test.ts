@@ -1,13 +1,13 @@
 import { t } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { checkKept } from "../../harness/clients/check-kept.ts";
+import { RecordedClients } from "../../harness/clients/recorded-clients.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { MqttPackets, publishedTopic } from "../../harness/mqtt-packets.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { SiteBroker } from "../../harness/site-broker.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { checkKept } from "./check-kept.ts";
 import { type DatagramFaults, MqttProxy } from "./mqtt-proxy.ts";
-import { RecordedClients } from "./recorded-clients.ts";
 
 const SIZE = 3;
 const ROUNDS = parameter("ROUNDS", 1);

@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { connect, createServer, type Server, type Socket } from "node:net";
 import { MqttPackets, publishedTopic } from "../../harness/mqtt-packets.ts";
-import { type Rng, seededRng } from "../../unit/raft/rng.ts";
+import { type Rng, seededRng } from "../../harness/rng.ts";
 
 /** The probability of each fault, for each time that a datagram passes the proxy. */
 export interface DatagramFaults {

@@ -5,12 +5,12 @@ import { t } from "tap";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { describeHealth } from "../../../agent/core/membership/view/health.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
+import { eventually, nodeIdOf, rawClient } from "../../harness/bus/bus-fixture.ts";
+import { untilServed } from "../../harness/clients/until-served.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { eventually, nodeIdOf, rawClient } from "../../unit/bus/bus-fixture.ts";
-import { untilServed } from "./until-served.ts";
 
 const CLUSTER = "shop";
 const [A, B] = [nodeIdOf("a"), nodeIdOf("b")];

@@ -2,12 +2,12 @@ import { randomBytes } from "node:crypto";
 import { writeFile } from "node:fs/promises";
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
+import { connectDevice } from "../../harness/clients/mqtt-site.ts";
+import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
+import { Company } from "../../harness/fleet/company.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { connectDevice } from "../data/mqtt-site.ts";
-import { publishOf, RawClient } from "../data/raw-client.ts";
-import { Company } from "./company.ts";
 
 const QUOTA_EXCEEDED = 0x97;
 

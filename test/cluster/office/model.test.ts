@@ -1,7 +1,7 @@
 import { t } from "tap";
+import { Company, ENGINES, type Shop } from "../../harness/fleet/company.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
-import { type Rng, seededRng } from "../../unit/raft/rng.ts";
-import { Company, ENGINES, type Shop } from "./company.ts";
+import { type Rng, seededRng } from "../../harness/rng.ts";
 
 /** A random walk through sales, migrations, restores at either end, and kills. Head office must end up with every sale exactly once. */
 const STEPS = parameter("STEPS", 60);

@@ -2,11 +2,11 @@ import { readFile, writeFile } from "node:fs/promises";
 import { get } from "node:http";
 import { chromium } from "playwright-core";
 import { t } from "tap";
+import { CollectorProcess } from "../../harness/fleet/company.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
-import { CollectorProcess } from "./company.ts";
 import { tellStories } from "./stories.ts";
 
 const TOTAL = "SELECT sum(cents) FROM sale WHERE site = '0421'";

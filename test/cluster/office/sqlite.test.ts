@@ -1,9 +1,9 @@
 import { writeFile } from "node:fs/promises";
 import { t } from "tap";
+import { run, Shop } from "../../harness/fleet/company.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { run, Shop } from "./company.ts";
 import { tellStories } from "./stories.ts";
 
 t.test("head office in one SQLite file", async (t) => {

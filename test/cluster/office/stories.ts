@@ -1,8 +1,8 @@
 import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import type { Test } from "tap";
+import { Company, type Engine, run, type Shop, series } from "../../harness/fleet/company.ts";
 import { needRoot } from "../../harness/programs.ts";
-import { Company, type Engine, run, type Shop, series } from "./company.ts";
 
 const SALE = "CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)";
 const TOTAL = "SELECT sum(cents) FROM sale WHERE site = '0421'";

@@ -2,10 +2,10 @@ import { stat, writeFile } from "node:fs/promises";
 import { setTimeout as delay } from "node:timers/promises";
 import { chromium } from "playwright-core";
 import { type Test, t } from "tap";
+import { type Desk, Office, Till, WAIT_MS } from "../../harness/fleet/desk.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { type Desk, Office, Till, WAIT_MS } from "./desk.ts";
 
 /** Runs `trivet fleet connect`, and resolves with the dashboard's URL. */
 async function connect(t: Test, desk: Desk): Promise<URL> {

@@ -1,7 +1,7 @@
 import { cp, readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { Office, Till } from "./desk.ts";
+import { Office, Till } from "../../harness/fleet/desk.ts";
 
 t.test("an operator chooses between diverged histories from the desk", async (t) => {
   const office = await Office.open(t, "0421");

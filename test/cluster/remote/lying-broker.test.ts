@@ -4,11 +4,11 @@ import { connectAsync } from "mqtt";
 import { t } from "tap";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { FRAME } from "../../../agent/services/fleet/tunnel/protocol.ts";
+import { Desk } from "../../harness/fleet/desk.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { testRandom } from "../../harness/test-random.ts";
-import { Desk } from "./desk.ts";
 
 const TOPICS = fleetTopics({ fleet: "shop", site: "0421" });
 

@@ -5,11 +5,11 @@ import { signJson } from "../../../agent/services/fleet/signature.ts";
 import { parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
+import { Office, Till, WAIT_MS } from "../../harness/fleet/desk.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { untilOneKey } from "../../harness/key-cluster.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
-import { Office, Till, WAIT_MS } from "./desk.ts";
 
 const HEALTHY = /health +ok\n.*boxes +3\n/s;
 

@@ -2,9 +2,9 @@ import { copyFile, readFile, writeFile } from "node:fs/promises";
 import { t } from "tap";
 import { parseChannel } from "../../../agent/services/fleet/document/channel-document.ts";
 import { desiredState } from "../../../agent/services/fleet/document/desired-state.ts";
+import { HeadOffice } from "../../harness/fleet/head-office.ts";
+import { LocalSite } from "../../harness/fleet/local-site.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
-import { HeadOffice } from "./head-office.ts";
-import { LocalSite } from "./local-site.ts";
 
 t.test("a site without an operator follows a channel", async (t) => {
   const office = await HeadOffice.open(t);

@@ -1,7 +1,7 @@
 import { READ_LEVELS } from "../../../agent/core/replica/sql-service.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
-import { runQuery } from "../../unit/store/query.ts";
+import { runQuery } from "../../harness/store/query.ts";
 import { type KvOperation, statementOf } from "../model/kv-sql.ts";
 import type { SimNode } from "../model/sim-node.ts";
 import type { SimRandom } from "../model/sim-random.ts";

@@ -1,7 +1,6 @@
 import type { KvChanges } from "../../../agent/core/replica/kv-service.ts";
 import { type KeyRange, KV_EVENT } from "../../../agent/core/store/data/kv-messages.ts";
 import type { StoreEntry } from "../../../agent/core/store/data/types.ts";
-import { describeOperation } from "../../linearizability/key-space.ts";
 import {
   describeEvents,
   EMPTY_KV,
@@ -13,7 +12,8 @@ import {
   modelEventOf,
   stepKv,
   within,
-} from "../../unit/store/kv-model.ts";
+} from "../../harness/store/kv-model.ts";
+import { describeOperation } from "../../linearizability/key-space.ts";
 import type { Effect } from "../model/model-file.ts";
 import type { LeaseWatch } from "./lease-watch.ts";
 import { check } from "./violation.ts";

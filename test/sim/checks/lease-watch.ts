@@ -1,6 +1,6 @@
 import { COMMAND } from "../../../agent/core/store/command.ts";
 import { isBatchOf, type StoreEntry } from "../../../agent/core/store/data/types.ts";
-import type { KvState } from "../../unit/store/kv-model.ts";
+import type { KvState } from "../../harness/store/kv-model.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
 import { check } from "./violation.ts";
 

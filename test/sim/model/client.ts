@@ -1,8 +1,8 @@
 import { READ_LEVELS } from "../../../agent/core/replica/sql-service.ts";
 import type { CommandResult, SessionGuard } from "../../../agent/core/store/data/types.ts";
+import { runQuery } from "../../harness/store/query.ts";
 import type { Operation } from "../../linearizability/history.ts";
 import type { RegisterInput, RegisterOutput, Value } from "../../linearizability/register.ts";
-import { runQuery } from "../../unit/store/query.ts";
 import type { ClusterWatch } from "../checks/cluster-watch.ts";
 import { ReadFloor } from "../checks/read-floor.ts";
 import type { ReplicaWatch } from "../checks/replica-watch.ts";

@@ -7,10 +7,10 @@ import {
   RANGE_REQUEST,
 } from "../../../agent/core/store/data/kv-messages.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import type { KvInput, KvOutput } from "../../harness/store/kv-model.ts";
+import { drawKeyRange, KvRequests } from "../../harness/store/kv-requests.ts";
 import { HistoryRecorder } from "../../linearizability/history-recorder.ts";
 import { checkKeySpace } from "../../linearizability/key-space.ts";
-import type { KvInput, KvOutput } from "../../unit/store/kv-model.ts";
-import { drawKeyRange, KvRequests } from "../../unit/store/kv-requests.ts";
 import { endOfRead, endOfWrite, type RequestEnd } from "../checks/request-end.ts";
 import type { Tally } from "../checks/tally.ts";
 import { check, Undecided, Violation } from "../checks/violation.ts";

@@ -18,7 +18,7 @@ import {
   sessionIdOf,
   type Write,
 } from "../../../agent/core/store/data/types.ts";
-import { EMPTY_KV, type KvState, type ModelEvent, stepKv } from "../../unit/store/kv-model.ts";
+import { EMPTY_KV, type KvState, type ModelEvent, stepKv } from "../../harness/store/kv-model.ts";
 import type { Written } from "../checks/value-watch.ts";
 import type { WrongResults } from "../faults/wrong-results.ts";
 import { type KvOperation, operationOf } from "./kv-sql.ts";

@@ -40,7 +40,7 @@ import type {
 } from "../../../agent/core/store/store.ts";
 import { FORMAT } from "../../../agent/platform/format.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { askKv, kvChangeOf, kvViewOf } from "../../unit/store/kv-model-answers.ts";
+import { askKv, kvChangeOf, kvViewOf } from "../../harness/store/kv-model-answers.ts";
 import { DryRunWatch } from "../checks/dry-run-watch.ts";
 import type { WrongResults } from "../faults/wrong-results.ts";
 import { operationOf } from "./kv-sql.ts";

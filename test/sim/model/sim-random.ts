@@ -1,6 +1,6 @@
 import { crc32 } from "node:zlib";
 import type { Random } from "../../../agent/platform/random.ts";
-import { type Rng, seededRng } from "../../unit/raft/rng.ts";
+import { type Rng, seededRng } from "../../harness/rng.ts";
 
 /** Seeded randomness for the agent and for the simulated world. */
 export class SimRandom implements Random, Rng {

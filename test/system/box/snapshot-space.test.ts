@@ -1,7 +1,7 @@
 import { stat, symlink } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { flipInRow } from "../../cluster/flip-in-row.ts";
+import { flipInRow } from "../../harness/store/flip-in-row.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { until } from "../../harness/until.ts";
 import { Volume } from "./volume.ts";

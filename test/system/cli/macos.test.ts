@@ -1,7 +1,7 @@
 import { chmod, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
-import { DevProcess } from "../../cluster/cli/dev-process.ts";
+import { DevProcess } from "../../harness/dev-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { needRoot } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";

@@ -3,7 +3,7 @@ import { Resolver } from "node:dns/promises";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { startEtcdCluster } from "../../cluster/etcd/etcd-cluster.ts";
+import { startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";

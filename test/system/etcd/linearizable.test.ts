@@ -4,21 +4,21 @@ import { ALL_KEYS, KV_ERRORS, type KvErrorCode } from "../../../agent/core/store
 import { COMPACTION_REQUEST, KV_EVENT } from "../../../agent/core/store/data/kv-messages.ts";
 import { errorTraits } from "../../../agent/platform/errors.ts";
 import { HEADER_ONLY } from "../../../agent/services/etcd/messages.ts";
-import { createRequest, type EtcdClient, responsesOf, revisionOf } from "../../cluster/etcd/etcd-client.ts";
-import { startEtcdCluster } from "../../cluster/etcd/etcd-cluster.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { HistoryRecorder } from "../../linearizability/history-recorder.ts";
-import { checkKeySpace, KV_MESSAGES } from "../../linearizability/key-space.ts";
-import { SimRandom } from "../../sim/model/sim-random.ts";
+import { createRequest, type EtcdClient, responsesOf, revisionOf } from "../../harness/etcd/etcd-client.ts";
+import { startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
 import {
   describeEvents,
   type KvInput,
   type KvOutput,
   type ModelEvent,
   modelEventOf,
-} from "../../unit/store/kv-model.ts";
-import { KvRequests } from "../../unit/store/kv-requests.ts";
+} from "../../harness/store/kv-model.ts";
+import { KvRequests } from "../../harness/store/kv-requests.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { HistoryRecorder } from "../../linearizability/history-recorder.ts";
+import { checkKeySpace, KV_MESSAGES } from "../../linearizability/key-space.ts";
+import { SimRandom } from "../../sim/model/sim-random.ts";
 
 const KILLS = 8;
 const ANSWERS_PER_STEP = 150;

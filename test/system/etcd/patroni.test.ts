@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { startEtcdCluster } from "../../cluster/etcd/etcd-cluster.ts";
+import { startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { until } from "../../harness/until.ts";

@@ -4,7 +4,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
 import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
-import { makeKubernetesPackage } from "../../cluster/kubernetes/archives.ts";
+import { makeKubernetesPackage } from "../../harness/archives.ts";
 import { makePackage } from "../../harness/bundle.ts";
 import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { reportTime } from "../../harness/time-goal.ts";

@@ -1,8 +1,8 @@
 import { t } from "tap";
 import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { checkKept } from "../../cluster/network/check-kept.ts";
-import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
-import { untilServed } from "../../cluster/network/until-served.ts";
+import { checkKept } from "../../harness/clients/check-kept.ts";
+import { RecordedClients } from "../../harness/clients/recorded-clients.ts";
+import { untilServed } from "../../harness/clients/until-served.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { reportTime } from "../../harness/time-goal.ts";
 import { startVirtualCluster } from "./virtual-cluster.ts";

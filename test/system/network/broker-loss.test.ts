@@ -1,9 +1,9 @@
 import { t } from "tap";
 import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { checkKept } from "../../cluster/network/check-kept.ts";
-import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
-import { untilServed } from "../../cluster/network/until-served.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { checkKept } from "../../harness/clients/check-kept.ts";
+import { RecordedClients } from "../../harness/clients/recorded-clients.ts";
+import { untilServed } from "../../harness/clients/until-served.ts";
 import { MQTT_PORT, startVirtualCluster, type VirtualCluster } from "./virtual-cluster.ts";
 import type { PortFault } from "./virtual-network.ts";
 

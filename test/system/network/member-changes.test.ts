@@ -1,9 +1,9 @@
 import { t } from "tap";
 import type { MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { areSettled } from "../../cluster/are-settled.ts";
-import { checkKept } from "../../cluster/network/check-kept.ts";
-import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { areSettled } from "../../harness/are-settled.ts";
+import { checkKept } from "../../harness/clients/check-kept.ts";
+import { RecordedClients } from "../../harness/clients/recorded-clients.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { memberIdOf, OrderedCluster } from "./ordered-cluster.ts";
 

@@ -24,11 +24,11 @@ import { diskSpaceAt } from "../../../agent/platform/files/disk-space.ts";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { isTrivetError, messageOf } from "../../../agent/platform/trivet-error.ts";
+import { noControl } from "../../harness/api/no-control.ts";
+import { noDatabase } from "../../harness/api/no-database.ts";
+import { sampleScore } from "../../harness/api/sample-score.ts";
 import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { noControl } from "../../unit/api/no-control.ts";
-import { noDatabase } from "../../unit/api/no-database.ts";
-import { sampleScore } from "../../unit/api/sample-score.ts";
 import type { Order, OrderAnswer } from "./member-orders.ts";
 
 /**

@@ -1,8 +1,8 @@
 import { t } from "tap";
-import { checkKept } from "../../cluster/network/check-kept.ts";
-import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
-import { send } from "../../cluster/network/sql-client.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { checkKept } from "../../harness/clients/check-kept.ts";
+import { RecordedClients } from "../../harness/clients/recorded-clients.ts";
+import { send } from "../../harness/clients/sql-client.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { until } from "../../harness/until.ts";
 import { startVirtualCluster } from "./virtual-cluster.ts";

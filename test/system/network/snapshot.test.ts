@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { t } from "tap";
-import { checkKept } from "../../cluster/network/check-kept.ts";
-import { RecordedClients } from "../../cluster/network/recorded-clients.ts";
+import { checkKept } from "../../harness/clients/check-kept.ts";
+import { RecordedClients } from "../../harness/clients/recorded-clients.ts";
 import { SEED } from "../../harness/parameter.ts";
 import { until } from "../../harness/until.ts";
 import { startVirtualCluster } from "./virtual-cluster.ts";

@@ -1,7 +1,7 @@
 import { writeFile } from "node:fs/promises";
 import { t } from "tap";
-import { HeadOffice } from "../../cluster/update/head-office.ts";
-import { LocalSite, WAIT_MS } from "../../cluster/update/local-site.ts";
+import { HeadOffice } from "../../harness/fleet/head-office.ts";
+import { LocalSite, WAIT_MS } from "../../harness/fleet/local-site.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { until } from "../../harness/until.ts";
 

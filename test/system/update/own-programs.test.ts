@@ -1,8 +1,8 @@
 import { execFileSync } from "node:child_process";
 import { writeFile } from "node:fs/promises";
 import { t } from "tap";
-import { HeadOffice } from "../../cluster/update/head-office.ts";
 import { makePackage } from "../../harness/bundle.ts";
+import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { eventually } from "../kubernetes/shop.ts";
 import { shortenVerify } from "./packages.ts";

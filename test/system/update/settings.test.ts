@@ -1,8 +1,8 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { describeNote } from "../../../agent/services/fleet/site/fleet-note.ts";
-import { HeadOffice } from "../../cluster/update/head-office.ts";
 import { makePackage } from "../../harness/bundle.ts";
+import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { SystemdSite, sh } from "./systemd-site.ts";
 

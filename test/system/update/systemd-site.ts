@@ -3,7 +3,7 @@ import { readFile } from "node:fs/promises";
 import { basename } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import type { StatusResponse } from "../../../agent/cli/format-status.ts";
-import type { HeadOffice } from "../../cluster/update/head-office.ts";
+import type { HeadOffice } from "../../harness/fleet/head-office.ts";
 import type { DebianHost } from "../hosts/debian-hosts.ts";
 import { API } from "../hosts/sale-writer.ts";
 import { eventually } from "../kubernetes/shop.ts";

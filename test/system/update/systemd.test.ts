@@ -1,8 +1,8 @@
 import { readdir } from "node:fs/promises";
 import { t } from "tap";
 import type { StatusResponse } from "../../../agent/cli/format-status.ts";
-import { HeadOffice } from "../../cluster/update/head-office.ts";
 import { makePackage } from "../../harness/bundle.ts";
+import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
 import { repackAgent, shortenVerify } from "./packages.ts";

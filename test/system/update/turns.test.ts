@@ -3,8 +3,8 @@ import { appendFile, readdir, readFile, rm, stat, writeFile } from "node:fs/prom
 import { join } from "node:path";
 import { t } from "tap";
 import { installerAt } from "../../../agent/services/update/installer-client.ts";
-import { HeadOffice } from "../../cluster/update/head-office.ts";
-import { LocalSite, WAIT_MS } from "../../cluster/update/local-site.ts";
+import { HeadOffice } from "../../harness/fleet/head-office.ts";
+import { LocalSite, WAIT_MS } from "../../harness/fleet/local-site.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";

@@ -1,7 +1,7 @@
 import { cp, writeFile } from "node:fs/promises";
 import { t } from "tap";
 import type { SoftwareEntry } from "../../../agent/services/fleet/document/fleet-document.ts";
-import { HeadOffice } from "../../cluster/update/head-office.ts";
+import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { type Box, eventually, Shop } from "../kubernetes/shop.ts";
 
 t.test("a workload that refers to an access Secret gets a token", async (t) => {

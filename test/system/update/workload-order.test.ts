@@ -2,7 +2,7 @@ import { cp, writeFile } from "node:fs/promises";
 import { t } from "tap";
 import type { SoftwareEntry } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { describeNote } from "../../../agent/services/fleet/site/fleet-note.ts";
-import { HeadOffice } from "../../cluster/update/head-office.ts";
+import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { type Box, eventually, Shop } from "../kubernetes/shop.ts";
 
 t.test("removing a workload does not open the way to an old release", async (t) => {

@@ -7,9 +7,9 @@ import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
 import type { CommandResult, Query } from "../../../agent/core/store/data/types.ts";
 import { parseStatements } from "../../../agent/core/store/sql/parse-statements.ts";
 import { type Clock, systemClock, type Timer } from "../../../agent/platform/clock.ts";
+import { post, readUntil, start, statusOf, talk } from "../../harness/api/api-fixture.ts";
+import { noObjects } from "../../harness/api/no-objects.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
-import { noObjects } from "./no-objects.ts";
 
 const HOST = "Host: localhost";
 const query = (sql: string): string => `GET /db/query?q=${sql} HTTP/1.1\r\n${HOST}\r\n\r\n`;

@@ -4,10 +4,10 @@ import { connect, type Socket } from "node:net";
 import t from "tap";
 import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
+import { readUntil, start, statusOf } from "../../harness/api/api-fixture.ts";
+import { noObjects } from "../../harness/api/no-objects.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
-import { readUntil, start, statusOf } from "./api-fixture.ts";
-import { noObjects } from "./no-objects.ts";
 
 const BODY = '["SELECT 1"]';
 const HEAD = `POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${BODY.length}\r\n\r\n`;

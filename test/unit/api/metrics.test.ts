@@ -3,11 +3,11 @@ import { connect } from "node:net";
 import t from "tap";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
 import { DurationHistogram, MetricsText } from "../../../agent/platform/metrics-text.ts";
+import { post, start } from "../../harness/api/api-fixture.ts";
+import { sampleObserver } from "../../harness/api/sample-observer.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { findMetrics } from "../../reference/metrics.ts";
-import { post, start } from "./api-fixture.ts";
 import { type MetricFamily, parseMetrics } from "./parse-metrics.ts";
-import { sampleObserver } from "./sample-observer.ts";
 
 /** Prometheus' base units, and the suffixes that need no unit (prometheus.io/docs/practices/naming). */
 const UNITS = /_(?:seconds|bytes|ratio|entries|info)(?:_total)?$/;

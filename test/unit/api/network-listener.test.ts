@@ -4,10 +4,10 @@ import { text } from "node:stream/consumers";
 import { connect } from "node:tls";
 import t from "tap";
 import { sendRequest } from "../../../agent/cli/api-client.ts";
+import { start } from "../../harness/api/api-fixture.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { newCertificate } from "../../harness/new-certificate.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { start } from "./api-fixture.ts";
-import { newCertificate } from "./new-certificate.ts";
 
 t.test("the API on the network", async (t) => {
   const [first, second] = [newCertificate(), newCertificate()];

@@ -5,10 +5,10 @@ import { gzipSync } from "node:zlib";
 import t, { type Test } from "tap";
 import type { AgentStatus, MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
 import { ScratchDirectory } from "../../../agent/platform/files/scratch-directory.ts";
-import { bodyOf, post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
-import { MemorySqlService } from "./memory-sql-service.ts";
-import { noDatabase } from "./no-database.ts";
-import { sampleStatus } from "./sample-status.ts";
+import { bodyOf, post, readUntil, start, statusOf, talk } from "../../harness/api/api-fixture.ts";
+import { MemorySqlService } from "../../harness/api/memory-sql-service.ts";
+import { noDatabase } from "../../harness/api/no-database.ts";
+import { sampleStatus } from "../../harness/api/sample-status.ts";
 
 const member = (nodeId: string, more: Partial<MemberStatus> = {}): MemberStatus => ({
   ...{ nodeId, memberId: nodeId, name: nodeId, role: "voter", reachable: true, replication: null },

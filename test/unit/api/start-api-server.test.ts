@@ -7,9 +7,9 @@ import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
 import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { bodyOf, LIMITS, post, readUntil, start, statusOf, talk } from "../../harness/api/api-fixture.ts";
+import { sampleStatus } from "../../harness/api/sample-status.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { bodyOf, LIMITS, post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
-import { sampleStatus } from "./sample-status.ts";
 
 t.test("the API runs SQL in rqlite's formats", async (t) => {
   const { url, sql } = await start(t);

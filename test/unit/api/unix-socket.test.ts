@@ -9,10 +9,10 @@ import { text } from "node:stream/consumers";
 import t, { type Test } from "tap";
 import { sendRequest } from "../../../agent/cli/api-client.ts";
 import { listenOnPath } from "../../../agent/platform/listen.ts";
+import { start } from "../../harness/api/api-fixture.ts";
+import { sampleStatus } from "../../harness/api/sample-status.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
-import { start } from "./api-fixture.ts";
-import { sampleStatus } from "./sample-status.ts";
 
 async function newPath(t: Test): Promise<string> {
   const directory = await mkdtemp(join(tmpdir(), "trivet-socket-"));

@@ -7,7 +7,6 @@ import { ENVELOPE } from "../../../agent/core/bus/envelope.ts";
 import { BATCH, REPLY, REQUEST } from "../../../agent/core/bus/requests/messages.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { reportTime } from "../../harness/time-goal.ts";
 import {
   Cable,
   CLUSTER,
@@ -23,7 +22,8 @@ import {
   presenceOf,
   rawClient,
   urlOf,
-} from "./bus-fixture.ts";
+} from "../../harness/bus/bus-fixture.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 
 const text = (body: Uint8Array) => Buffer.from(body).toString();
 

@@ -13,8 +13,8 @@ import { parseBrokerUrl } from "../../../agent/core/bus/open-broker-client.ts";
 import { EPOCHS, PRESENCE, withSeenAddress } from "../../../agent/core/bus/presence.ts";
 import { REPLY, REQUEST } from "../../../agent/core/bus/requests/messages.ts";
 import { parseNodeTopic } from "../../../agent/core/bus/topics.ts";
+import { nodeIdOf, presenceOf } from "../../harness/bus/bus-fixture.ts";
 import { fc } from "../../harness/fast-check.ts";
-import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
 
 const count = fc.maxSafeNat();
 const bytes = fc.uint8Array({ maxLength: 300 }).map((value) => Buffer.from(value));

@@ -12,9 +12,6 @@ import { type KeyRing, ringOf } from "../../../agent/core/bus/encryption/keys.ts
 import { PRESENCE, type PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { publicKeyOf, signAs } from "../../../agent/platform/identity-key.ts";
-import { fc } from "../../harness/fast-check.ts";
-import { testRandom } from "../../harness/test-random.ts";
-import { reportTime } from "../../harness/time-goal.ts";
 import {
   Cable,
   CLUSTER,
@@ -29,7 +26,10 @@ import {
   presenceOf,
   rawClient,
   urlOf,
-} from "./bus-fixture.ts";
+} from "../../harness/bus/bus-fixture.ts";
+import { fc } from "../../harness/fast-check.ts";
+import { testRandom } from "../../harness/test-random.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 
 const [A, B, C] = ["a", "b", "c"].map((digit) => identityOf(digit).nodeId) as [string, string, string];
 const KEY = Buffer.alloc(32, 7);

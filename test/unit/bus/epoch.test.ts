@@ -4,10 +4,6 @@ import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
 import { Epoch } from "../../../agent/core/bus/mesh/epoch.ts";
 import { EPOCHS, isNewerEpoch, type PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
-import { ManualClock } from "../../harness/manual-clock.ts";
-import { testRandom } from "../../harness/test-random.ts";
-import { testScope } from "../../harness/test-scope.ts";
-import { DEADLINE_MS, until } from "../../harness/until.ts";
 import {
   CLUSTER,
   cipherOf,
@@ -20,7 +16,11 @@ import {
   quietLogger,
   rawClient,
   urlOf,
-} from "./bus-fixture.ts";
+} from "../../harness/bus/bus-fixture.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { testRandom } from "../../harness/test-random.ts";
+import { testScope } from "../../harness/test-scope.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const A = nodeIdOf("a");
 const B = nodeIdOf("b");

@@ -10,10 +10,10 @@ import { OWN_BROKER, type PeerEvent, PeerTable } from "../../../agent/core/bus/m
 import { OWN_CONNECTION, type PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { Backoff } from "../../../agent/platform/async/retry.ts";
+import { cipherOf, nodeIdOf, presenceMessageOf, presenceOf } from "../../harness/bus/bus-fixture.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testContext, testScope } from "../../harness/test-scope.ts";
-import { cipherOf, nodeIdOf, presenceMessageOf, presenceOf } from "./bus-fixture.ts";
 
 const A = nodeIdOf("a");
 

@@ -4,11 +4,6 @@ import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { PresenceProbes } from "../../../agent/core/bus/mesh/presence-probes.ts";
 import { inboxTopic, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { ManualClock } from "../../harness/manual-clock.ts";
-import { SiteBroker } from "../../harness/site-broker.ts";
-import { testRandom } from "../../harness/test-random.ts";
-import { testScope } from "../../harness/test-scope.ts";
-import { reportTime } from "../../harness/time-goal.ts";
 import {
   CLUSTER,
   cipherOf,
@@ -23,7 +18,12 @@ import {
   presenceOf,
   quietLogger,
   rawClient,
-} from "./bus-fixture.ts";
+} from "../../harness/bus/bus-fixture.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { SiteBroker } from "../../harness/site-broker.ts";
+import { testRandom } from "../../harness/test-random.ts";
+import { testScope } from "../../harness/test-scope.ts";
+import { reportTime } from "../../harness/time-goal.ts";
 
 const [A, B, C] = ["a", "b", "c"].map(nodeIdOf) as [string, string, string];
 

@@ -3,8 +3,6 @@ import { SIGNED_WILL } from "../../../agent/core/bus/encryption/cluster-cipher.t
 import { PresenceQueue } from "../../../agent/core/bus/mesh/heard-presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { publicKeyOf } from "../../../agent/platform/identity-key.ts";
-import { ManualClock } from "../../harness/manual-clock.ts";
-import { testScope } from "../../harness/test-scope.ts";
 import {
   CLUSTER,
   eventually,
@@ -14,7 +12,9 @@ import {
   presenceOf,
   rawClient,
   urlOf,
-} from "./bus-fixture.ts";
+} from "../../harness/bus/bus-fixture.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { testScope } from "../../harness/test-scope.ts";
 
 const KEY = Buffer.alloc(32, 1);
 const FLOOD = 6_000;

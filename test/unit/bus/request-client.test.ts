@@ -1,9 +1,9 @@
 import t from "tap";
 import { REPLY, REQUEST } from "../../../agent/core/bus/requests/messages.ts";
 import { RequestClient } from "../../../agent/core/bus/requests/request-client.ts";
+import { nodeIdOf } from "../../harness/bus/bus-fixture.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { nodeIdOf } from "./bus-fixture.ts";
 
 const OURS = 5;
 const B = nodeIdOf("b");

@@ -1,9 +1,9 @@
 import t from "tap";
 import { REPLY, REQUEST } from "../../../agent/core/bus/requests/messages.ts";
 import { RequestServer } from "../../../agent/core/bus/requests/request-server.ts";
+import { nodeIdOf } from "../../harness/bus/bus-fixture.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { nodeIdOf } from "./bus-fixture.ts";
 
 const SLOW = {
   ...{ requester: 1, id: 1, method: "slow" },

@@ -8,7 +8,7 @@ import {
   diagnoseMulticast,
   diagnoseProbes,
 } from "../../../agent/cli/doctor/findings.ts";
-import { sampleStatus } from "../api/sample-status.ts";
+import { sampleStatus } from "../../harness/api/sample-status.ts";
 
 // Faults that a test cannot cause. test/system/network/doctor.test.ts has the real ones.
 

@@ -1,6 +1,6 @@
 import { t } from "tap";
 import { formatStatus } from "../../../agent/cli/format-status.ts";
-import { sampleStatus } from "../api/sample-status.ts";
+import { sampleStatus } from "../../harness/api/sample-status.ts";
 
 t.test("formatStatus() awaits a dead node's confirmation only if the key has changed", async (t) => {
   const status = sampleStatus();

@@ -3,8 +3,8 @@ import { t } from "tap";
 import { formatStatus, statusProblems } from "../../../agent/cli/format-status.ts";
 import { withPointers } from "../../../agent/cli/troubleshooting.ts";
 import { PROBLEM_IDS, problemsOf } from "../../../agent/core/membership/view/problems.ts";
+import { sampleStatus } from "../../harness/api/sample-status.ts";
 import { projectPath } from "../../harness/project.ts";
-import { sampleStatus } from "../api/sample-status.ts";
 
 const idsIn = (lines: readonly string[]): readonly string[] =>
   lines.flatMap((line) => /docs\/troubleshooting\.md#(.*)/.exec(line)?.[1] ?? []);

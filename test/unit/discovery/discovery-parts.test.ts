@@ -9,9 +9,9 @@ import {
 } from "../../../agent/core/discovery/announcement.ts";
 import { listBrokers, recordBroker } from "../../../agent/core/discovery/mdns.ts";
 import { type ServedNetwork, servedNetworks } from "../../../agent/core/discovery/served-networks.ts";
+import { nodeIdOf } from "../../harness/bus/bus-fixture.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
-import { nodeIdOf } from "../bus/bus-fixture.ts";
 
 const announced: Announcement = {
   nodeId: nodeIdOf("a"),

@@ -3,11 +3,11 @@ import type { Bus } from "../../../agent/core/bus/bus.ts";
 import { Discovery } from "../../../agent/core/discovery/discovery.ts";
 import type { Scope } from "../../../agent/platform/async/scope.ts";
 import { readWholeFile, replaceWholeFile } from "../../../agent/platform/files/atomic-file.ts";
+import { eventually, meshed, nodeIdOf, openBus, quietLogger, urlOf } from "../../harness/bus/bus-fixture.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { testRandom } from "../../harness/test-random.ts";
 import { scopeFor, testScope } from "../../harness/test-scope.ts";
-import { eventually, meshed, nodeIdOf, openBus, quietLogger, urlOf } from "../bus/bus-fixture.ts";
 
 const TICK_MS = 2_000;
 

@@ -1,9 +1,9 @@
 import t from "tap";
 import { KnownBrokers } from "../../../agent/core/discovery/known-brokers.ts";
 import { readWholeFile, replaceWholeFile } from "../../../agent/platform/files/atomic-file.ts";
+import { nodeIdOf } from "../../harness/bus/bus-fixture.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
-import { nodeIdOf } from "../bus/bus-fixture.ts";
 
 type Broker = readonly [digit: string, port: number];
 

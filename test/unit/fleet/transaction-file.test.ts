@@ -7,9 +7,9 @@ import {
   writeTransaction,
 } from "../../../agent/privileged/installer/transaction-file.ts";
 import { newTransaction } from "../../../agent/services/update/transaction.ts";
+import { BY_ROOT, MANIFEST } from "../../harness/fleet/sample-release.ts";
 import { interceptedDirectory } from "../../harness/intercepted-directory.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
-import { BY_ROOT, MANIFEST } from "./sample-release.ts";
 
 const TRANSACTION = newTransaction(BY_ROOT, MANIFEST, {}, "boot");
 

@@ -10,7 +10,7 @@ import {
   type Transaction,
 } from "../../../agent/services/update/transaction.ts";
 import { fc } from "../../harness/fast-check.ts";
-import { BY_ROOT, MANIFEST } from "./sample-release.ts";
+import { BY_ROOT, MANIFEST } from "../../harness/fleet/sample-release.ts";
 
 const DONE: Outcome = { kind: "done", needsReboot: false };
 const FAILED: Outcome = { kind: "failed", reason: "it broke" };

@@ -24,11 +24,11 @@ import {
 import { ReliableStream, type Segment } from "../../../agent/services/fleet/tunnel/reliable-stream.ts";
 import { GRANTS_MAX, Revocations } from "../../../agent/services/fleet/tunnel/revocations.ts";
 import { fc } from "../../harness/fast-check.ts";
+import { withoutRemoteAccess } from "../../harness/fleet/no-remote-access.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { runUntil, settle } from "./lossy-link.ts";
-import { withoutRemoteAccess } from "./no-remote-access.ts";
 
 const newKey = (): KeyObject => generateKeyPairSync("ed25519").privateKey;
 const [identity, grantKey, fleetKey, ana] = [newKey(), newKey(), newKey(), newKey()];

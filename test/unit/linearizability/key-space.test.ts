@@ -1,8 +1,5 @@
 import { t } from "tap";
 import { ALL_KEYS } from "../../../agent/core/store/data/kv.ts";
-import type { Operation } from "../../linearizability/history.ts";
-import { checkKeySpace, type KeySpaceRecord, KV_MESSAGES } from "../../linearizability/key-space.ts";
-import { SimRandom } from "../../sim/model/sim-random.ts";
 import {
   bytesOf,
   EMPTY_KV,
@@ -10,8 +7,11 @@ import {
   type KvOutput,
   type ModelEvent,
   stepKv,
-} from "../store/kv-model.ts";
-import { KvRequests } from "../store/kv-requests.ts";
+} from "../../harness/store/kv-model.ts";
+import { KvRequests } from "../../harness/store/kv-requests.ts";
+import type { Operation } from "../../linearizability/history.ts";
+import { checkKeySpace, type KeySpaceRecord, KV_MESSAGES } from "../../linearizability/key-space.ts";
+import { SimRandom } from "../../sim/model/sim-random.ts";
 
 function inputOf(method: KvInput["method"], fields: object = {}): KvInput {
   return { method, request: KV_MESSAGES[method]?.[0].encode(fields) ?? new Uint8Array(0) };

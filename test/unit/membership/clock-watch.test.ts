@@ -2,8 +2,8 @@ import { t } from "tap";
 import { ClockWatch } from "../../../agent/core/membership/lifecycle/clock-watch.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { MemoryNetwork } from "../../harness/store/memory-network.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { MemoryNetwork } from "../replica/memory-network.ts";
 
 const HOUR_MS = 3_600_000;
 

@@ -1,7 +1,7 @@
 import { t } from "tap";
 import { Journal } from "../../../agent/core/membership/view/journal.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { sampleStatus } from "../api/sample-status.ts";
+import { sampleStatus } from "../../harness/api/sample-status.ts";
 
 t.test("the journal names a node that was first known by its id alone", async (t) => {
   const journal = new Journal(systemClock);

@@ -10,13 +10,13 @@ import { NO_NOTE } from "../../../agent/core/placement/score-note.ts";
 import { DiskWatch } from "../../../agent/core/replica/disk-state.ts";
 import { NodeStorage } from "../../../agent/core/startup/node-storage.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { sampleScore } from "../../harness/api/sample-score.ts";
+import { openTestBus } from "../../harness/bus/bus-fixture.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { testRandom as random } from "../../harness/test-random.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { sampleScore } from "../api/sample-score.ts";
-import { openTestBus } from "../bus/bus-fixture.ts";
 
 const logger = { log: () => undefined };
 

@@ -21,9 +21,9 @@ import {
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { identityOf, nodeIdOf as idOf, openTestBus } from "../../harness/bus/bus-fixture.ts";
 import { testRandom } from "../../harness/test-random.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { identityOf, nodeIdOf as idOf, openTestBus } from "../bus/bus-fixture.ts";
 
 const [A, B, C] = [idOf("a"), idOf("b"), idOf("c")] as const;
 const [a, b, c] = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001")) as [string, string, string];

@@ -1,7 +1,7 @@
 import type { Configuration, MemberId } from "../../../agent/core/raft/types.ts";
+import type { Rng } from "../../harness/rng.ts";
 import { EMPTY_DISK, type Store } from "./disk.ts";
 import type { Member } from "./member.ts";
-import type { Rng } from "./rng.ts";
 import type { WalkWorld } from "./walk-world.ts";
 
 /** The maximum number of new members in one walk. */

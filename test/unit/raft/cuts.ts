@@ -1,5 +1,5 @@
 import type { MemberId } from "../../../agent/core/raft/types.ts";
-import type { Rng } from "./rng.ts";
+import type { Rng } from "../../harness/rng.ts";
 
 /** The network links that are cut. A link may be cut in one direction only. */
 export class Cuts {

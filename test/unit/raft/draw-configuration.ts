@@ -1,5 +1,5 @@
 import type { Configuration } from "../../../agent/core/raft/types.ts";
-import type { Rng } from "./rng.ts";
+import type { Rng } from "../../harness/rng.ts";
 
 /** Draws an initial configuration: one to five voters, sometimes with a learner, and sometimes in the middle of a change. */
 export function drawConfiguration(rng: Rng): Configuration {

@@ -16,9 +16,9 @@ import {
   type Entry,
   NO_CONFIGURATION,
 } from "../../../agent/core/raft/types.ts";
+import { seededRng } from "../../harness/rng.ts";
 import { Conversation, ledByFirst } from "./conversation.ts";
 import { bootstrapDisk, diskOfTerms, votersOnly } from "./disk.ts";
-import { seededRng } from "./rng.ts";
 
 const JOINT: Configuration = { voters: ["a", "b", "c"], outgoing: ["c", "d", "e"], learners: ["x"] };
 

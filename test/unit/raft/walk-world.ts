@@ -1,10 +1,10 @@
 import type { Message } from "../../../agent/core/raft/messages.ts";
 import type { MemberId } from "../../../agent/core/raft/types.ts";
+import type { Rng } from "../../harness/rng.ts";
 import { Cuts } from "./cuts.ts";
 import { describeMessage, describeWrite } from "./describe.ts";
 import { baseOf, type Disk, storeOf } from "./disk.ts";
 import { Member } from "./member.ts";
-import type { Rng } from "./rng.ts";
 import { Safety } from "./safety.ts";
 
 export const TIMING = {

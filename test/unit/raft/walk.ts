@@ -1,10 +1,10 @@
 import { membersOf } from "../../../agent/core/raft/quorum.ts";
 import type { Configuration } from "../../../agent/core/raft/types.ts";
+import { seededRng } from "../../harness/rng.ts";
 import { Churn } from "./churn.ts";
 import { bootstrapDisk, EMPTY_DISK } from "./disk.ts";
 import { drawConfiguration } from "./draw-configuration.ts";
 import { FaultInjector } from "./fault-injector.ts";
-import { seededRng } from "./rng.ts";
 import { TIMING, WalkWorld } from "./walk-world.ts";
 
 /** The virtual durations of the fault phase and of the recovery that follows. */

@@ -2,8 +2,8 @@ import { setImmediate as settle } from "node:timers/promises";
 import t from "tap";
 import { Applier } from "../../../agent/core/replica/consensus/applier.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { StoreNode } from "../../harness/store/store-node.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { StoreNode } from "../store/store-node.ts";
 
 t.test(
   "Applier collects entries after a batch: briefly for a watcher, and not for a waiting caller",

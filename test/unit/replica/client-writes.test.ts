@@ -4,7 +4,7 @@ import { ClientWrites } from "../../../agent/core/replica/member/client-writes.t
 import { COMMAND } from "../../../agent/core/store/command.ts";
 import { TXN_REQUEST, type TxnRequest } from "../../../agent/core/store/data/kv-messages.ts";
 import type { ObjectWrite } from "../../../agent/core/store/data/objects.ts";
-import { batchOf } from "../store/store-node.ts";
+import { batchOf } from "../../harness/store/store-node.ts";
 
 const isOwn = (write: ObjectWrite): boolean =>
   write.kind === "put" && ["node", "kubernetes"].includes(write.key.kind);

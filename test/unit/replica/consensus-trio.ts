@@ -10,9 +10,9 @@ import type { Scope } from "../../../agent/platform/async/scope.ts";
 import { Waiters } from "../../../agent/platform/async/waiters.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
+import { seededRng } from "../../harness/rng.ts";
+import { MemoryNetwork } from "../../harness/store/memory-network.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { seededRng } from "../raft/rng.ts";
-import { MemoryNetwork } from "./memory-network.ts";
 
 export const ELECTION_MS = 900;
 export const NODES = ["a", "b", "c"].map((letter) => letter.repeat(32));

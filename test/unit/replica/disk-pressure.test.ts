@@ -6,8 +6,8 @@ import { checkProposal, type Proposal } from "../../../agent/core/replica/propos
 import { InvariantError } from "../../../agent/platform/invariant.ts";
 import type { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { sqlWrite } from "../../harness/store/store-node.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { sqlWrite } from "../store/store-node.ts";
 
 type ReplicaPart = ConstructorParameters<typeof DiskPressure>[0]["replica"];
 

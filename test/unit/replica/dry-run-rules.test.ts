@@ -3,7 +3,7 @@ import { insertedBytesMax, isIndivisible } from "../../../agent/core/replica/mem
 import { checkProposal, type SqlProposal } from "../../../agent/core/replica/proposal.ts";
 import { STATEMENTS_MAX, WRITTEN_BYTES_MAX } from "../../../agent/core/store/data/limits.ts";
 import type { SqlStatement } from "../../../agent/core/store/data/types.ts";
-import { StoreNode, statement } from "../store/store-node.ts";
+import { StoreNode, statement } from "../../harness/store/store-node.ts";
 
 type Sql = string | SqlStatement;
 

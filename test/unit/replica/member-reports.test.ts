@@ -11,8 +11,8 @@ import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import type { Scope } from "../../../agent/platform/async/scope.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
+import { MemoryNetwork } from "../../harness/store/memory-network.ts";
 import { testContext, testScope } from "../../harness/test-scope.ts";
-import { MemoryNetwork } from "./memory-network.ts";
 import { LEADER_STATUS } from "./sample-status.ts";
 
 type ReplicaPart = ConstructorParameters<typeof MemberReports>[0]["replica"];

@@ -5,8 +5,8 @@ import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import type { LogPosition } from "../../../agent/core/store/data/types.ts";
 import type { Scope } from "../../../agent/platform/async/scope.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
+import { MemoryNetwork } from "../../harness/store/memory-network.ts";
 import { testScope } from "../../harness/test-scope.ts";
-import { MemoryNetwork } from "./memory-network.ts";
 
 const POSITION = { index: 7, term: 2 };
 const HOLDS = "replica/holds";

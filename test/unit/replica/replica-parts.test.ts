@@ -12,7 +12,7 @@ import type { Clock } from "../../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
-import { batchOf } from "../store/store-node.ts";
+import { batchOf } from "../../harness/store/store-node.ts";
 
 t.test("RaftTime follows the clock while nothing is late", async (t) => {
   const time = new RaftTime({ nowMs: 1_000, slackMs: 150 });

@@ -15,8 +15,8 @@ import {
 } from "../../../agent/core/bus/unauthenticated-request.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { CLUSTER, eventually, meshed, nodeIdOf, openBus, urlOf } from "../bus/bus-fixture.ts";
-import { nodeWithCertificate } from "./node-with-certificate.ts";
+import { CLUSTER, eventually, meshed, nodeIdOf, openBus, urlOf } from "../../harness/bus/bus-fixture.ts";
+import { nodeWithCertificate } from "../../harness/bus/node-with-certificate.ts";
 
 const [OLD, NEW] = [
   { number: 1, secret: Buffer.alloc(32, 7) },

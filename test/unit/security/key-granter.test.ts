@@ -7,10 +7,17 @@ import { grantKeys } from "../../../agent/core/security/keys/key-manager.ts";
 import { KeyRequest } from "../../../agent/core/security/keys/key-request.ts";
 import { nextKeyRecord } from "../../../agent/core/security/keys/key-rotation.ts";
 import { publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import {
+  CLUSTER,
+  identityOf,
+  openBusWithKey,
+  quietLogger,
+  rawClient,
+  urlOf,
+} from "../../harness/bus/bus-fixture.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
-import { CLUSTER, identityOf, openBusWithKey, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
 
 const SECRET = Buffer.alloc(32, 1);
 const CLUSTER_ID = "c".repeat(32);

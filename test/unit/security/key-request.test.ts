@@ -10,11 +10,11 @@ import { fetchKeysWithToken } from "../../../agent/core/security/keys/key-fetche
 import { encodeGrant, KeyRequest, readKeyRequest } from "../../../agent/core/security/keys/key-request.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { identityOf } from "../../harness/bus/bus-fixture.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
-import { identityOf } from "../bus/bus-fixture.ts";
 
 const CLUSTER = "shop";
 const [requester, member, other] = [identityOf("a"), identityOf("b"), identityOf("c")];

@@ -13,10 +13,10 @@ import {
 import { type KeysView, nextKeyRecord } from "../../../agent/core/security/keys/key-rotation.ts";
 import { unwrapKey, wrapKey } from "../../../agent/core/security/keys/wrapped-key.ts";
 import { publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { identityOf } from "../../harness/bus/bus-fixture.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { identityOf } from "../bus/bus-fixture.ts";
 
 const CLUSTER_ID = "c".repeat(32);
 const SECRET = Buffer.alloc(32, 1);

@@ -12,8 +12,6 @@ import { inboxTopic } from "../../../agent/core/bus/topics.ts";
 import type { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
 import { signCertificate } from "../../../agent/core/tls/sign-certificate.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { testScope } from "../../harness/test-scope.ts";
-import { DEADLINE_MS } from "../../harness/until.ts";
 import {
   CLUSTER,
   eventually,
@@ -23,8 +21,10 @@ import {
   rawClient,
   type TestBus,
   urlOf,
-} from "../bus/bus-fixture.ts";
-import { nodeWithCertificate } from "./node-with-certificate.ts";
+} from "../../harness/bus/bus-fixture.ts";
+import { nodeWithCertificate } from "../../harness/bus/node-with-certificate.ts";
+import { testScope } from "../../harness/test-scope.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
 const KEY = Buffer.alloc(32, 7);
 const YEAR_MS = 365 * 24 * 3_600_000;

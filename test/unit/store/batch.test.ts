@@ -1,6 +1,13 @@
 import t, { type Test } from "tap";
 import type { BatchCommand, CommandResult, SqlWrite } from "../../../agent/core/store/data/types.ts";
-import { batchOf, commandEntry, StoreNode, sessionEntry, sqlWrite, statement } from "./store-node.ts";
+import {
+  batchOf,
+  commandEntry,
+  StoreNode,
+  sessionEntry,
+  sqlWrite,
+  statement,
+} from "../../harness/store/store-node.ts";
 
 async function createNode(t: Test): Promise<StoreNode> {
   const node = await StoreNode.create();

@@ -2,7 +2,7 @@ import { cp, mkdtemp, open, readFile, rm, stat, truncate, writeFile } from "node
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import { StoreNode } from "./store-node.ts";
+import { StoreNode } from "../../harness/store/store-node.ts";
 
 const PAGE_BYTES = 4096;
 const DAMAGED = { code: "store-damaged" };

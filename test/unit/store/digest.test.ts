@@ -9,7 +9,7 @@ import {
   StoreNode,
   sessionEntry,
   timeOf,
-} from "./store-node.ts";
+} from "../../harness/store/store-node.ts";
 
 const put: ObjectWrite = {
   kind: "put",

@@ -12,8 +12,8 @@ import {
   stagedName,
 } from "../../../agent/core/store/files/swap-databases.ts";
 import { type DiskCall, type DiskVerdict, MemoryDirectory } from "../../harness/memory-directory.ts";
+import { sha256 } from "../../harness/store/copy-snapshot.ts";
 import { seededRandom } from "../log/log-fixture.ts";
-import { sha256 } from "./copy-snapshot.ts";
 
 const POSITION = { index: 7, term: 2 };
 const SEEDS = 12;

@@ -1,7 +1,7 @@
 import sqlite from "node-sqlite3-wasm";
 import t from "tap";
 import { checkStatement } from "../../../agent/core/store/sql/sql-check.ts";
-import { StoreNode } from "./store-node.ts";
+import { StoreNode } from "../../harness/store/store-node.ts";
 
 const SCHEMA = [
   "CREATE TABLE shop (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE)",

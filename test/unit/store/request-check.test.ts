@@ -1,7 +1,7 @@
 import t from "tap";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX, TOKENS_MAX } from "../../../agent/core/store/data/limits.ts";
 import { checkRequest } from "../../../agent/core/store/sql/request-check.ts";
-import { statement } from "./store-node.ts";
+import { statement } from "../../harness/store/store-node.ts";
 
 t.test("checkRequest() bounds the statements, the bytes and the tokens of a request", async (t) => {
   const most = Array.from({ length: STATEMENTS_MAX }, () => statement("SELECT 1"));

@@ -10,9 +10,9 @@ import {
 } from "../../../agent/core/store/data/limits.ts";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { runQuery } from "../../harness/store/query.ts";
+import { applyAll, entry, logOf, StoreNode, statement } from "../../harness/store/store-node.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
-import { runQuery } from "./query.ts";
-import { applyAll, entry, logOf, StoreNode, statement } from "./store-node.ts";
 
 t.test("values", async (t) => {
   const node = await StoreNode.create();

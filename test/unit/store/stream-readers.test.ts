@@ -8,9 +8,9 @@ import {
   type StreamStep,
 } from "../../../agent/core/store/data/stream.ts";
 import { fc } from "../../harness/fast-check.ts";
+import { batchOf, commandEntry, type StoreNode, timeOf } from "../../harness/store/store-node.ts";
+import { capturing, messagesOf, streamEntry } from "../../harness/store/stream-node.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
-import { batchOf, commandEntry, type StoreNode, timeOf } from "./store-node.ts";
-import { capturing, messagesOf, streamEntry } from "./stream-node.ts";
 
 const WEEK_MS = 7 * 24 * 3_600_000;
 const READ = { timeoutMs: DEADLINE_MS };

@@ -2,10 +2,10 @@ import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { STREAM_AGE_MS, STREAM_LIMITS } from "../../../agent/core/store/data/limits.ts";
+import { load } from "../../harness/store/load-database.ts";
+import { batchOf, commandEntry, StoreNode, sqlWrite, timeOf } from "../../harness/store/store-node.ts";
+import { capturing, messagesOf, scan, streamEntry } from "../../harness/store/stream-node.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
-import { load } from "./load-database.ts";
-import { batchOf, commandEntry, StoreNode, sqlWrite, timeOf } from "./store-node.ts";
-import { capturing, messagesOf, scan, streamEntry } from "./stream-node.ts";
 
 const SALE = "CREATE TABLE Sale (id INTEGER PRIMARY KEY, what)";
 const RESET =

@@ -3,8 +3,8 @@ import { join } from "node:path";
 import t from "tap";
 import { lookUpTimeZone, offsetAt, TIME_ZONE_KEY } from "../../../agent/core/store/data/time-zone.ts";
 import type { StoreEntry } from "../../../agent/core/store/data/types.ts";
-import { transfer } from "./copy-snapshot.ts";
-import { entry, objectsEntry, StoreNode } from "./store-node.ts";
+import { transfer } from "../../harness/store/copy-snapshot.ts";
+import { entry, objectsEntry, StoreNode } from "../../harness/store/store-node.ts";
 
 function zoneEntry(index: number, name: string, revision: 0 | null = null): StoreEntry {
   const body = Buffer.from(JSON.stringify(lookUpTimeZone(name)));

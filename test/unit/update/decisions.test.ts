@@ -25,8 +25,8 @@ import { parseState, withFailure } from "../../../agent/services/update/site-sta
 import { appSecrets, readObjects, rolloutState } from "../../../agent/services/update/workload-objects.ts";
 import { accessSecrets } from "../../../agent/services/update/workload-tokens.ts";
 import { fc } from "../../harness/fast-check.ts";
+import { MANIFEST } from "../../harness/fleet/sample-release.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
-import { MANIFEST } from "../fleet/sample-release.ts";
 
 const entryOf = (version: number) => ({
   from: "https://files.example/a.tvt",

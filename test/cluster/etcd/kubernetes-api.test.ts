@@ -1,0 +1,258 @@
+import { execFile } from "node:child_process";
+import { EventEmitter, once } from "node:events";
+import { readFileSync } from "node:fs";
+import { createServer } from "node:https";
+import type { AddressInfo } from "node:net";
+import { join } from "node:path";
+import { promisify } from "node:util";
+import { loadAll } from "js-yaml";
+import t from "tap";
+import { systemClock } from "../../../agent/platform/clock.ts";
+import { systemRandom } from "../../../agent/platform/random.ts";
+import type { AddonContext } from "../../../agent/privileged/addons/addon.ts";
+import { serveMetrics, startMetrics } from "../../../agent/privileged/addons/metrics.ts";
+import { GROUP } from "../../../agent/privileged/addons/metrics-documents.ts";
+import { Takeovers } from "../../../agent/services/failover/lease.ts";
+import { type Mark, type RecordStore, writeRecords } from "../../../agent/services/failover/records.ts";
+import { PORTS } from "../../../agent/services/kubernetes/box-spec.ts";
+import {
+  KubeClient,
+  KubeMirror,
+  type KubeObject,
+  type Manifest,
+} from "../../../agent/services/kubernetes/node/kube-client.ts";
+import { BOX_LABEL, LocalPath, PROVISIONER } from "../../../agent/services/kubernetes/node/local-path.ts";
+import { beginMove, deletePods, finishMove } from "../../../agent/services/kubernetes/node/move-pods.ts";
+import { reconcileCluster } from "../../../agent/services/kubernetes/node/reconcile-cluster.ts";
+import { Reconciler } from "../../../agent/services/kubernetes/node/reconciler.ts";
+import { EMPTY_ROSTER } from "../../../agent/services/kubernetes/node/roster.ts";
+import { eventually, quietLogger } from "../../harness/bus/bus-fixture.ts";
+import { ControlPlane, TOKEN } from "../../harness/control-plane.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
+import { pathOf } from "../../harness/programs.ts";
+import { projectPath } from "../../harness/project.ts";
+import { selfSigned } from "../../harness/self-signed.ts";
+import { ServiceTrio } from "../../harness/store/service-trio.ts";
+import { TestCluster } from "../../harness/test-cluster.ts";
+import { scopeFor } from "../../harness/test-scope.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+
+/** Tests the code that changes Kubernetes objects against a real API server. There is no kubelet, so no root is needed. */
+
+const datastore = await TestCluster.start(1, ["--etcd", "127.0.0.1:0"]);
+t.teardown(() => datastore.end());
+const plane = new ControlPlane(datastore.directory);
+t.teardown(() => plane.end());
+const { etcd } = (await (await datastore.untilLed()).status()).node;
+const { port } = new URL((await plane.startApiServer([`--etcd-servers=${etcd}`])).url);
+const root = readFileSync(join(datastore.directory, port, "apiserver.crt"), "latin1");
+
+/** Sends each request to the test's server instead of the box's fixed port. */
+class TestClient extends KubeClient {
+  override open(...[target, body, timeoutMs = DEADLINE_MS]: Parameters<KubeClient["open"]>) {
+    const headers = { ...target.headers, authorization: `Bearer ${TOKEN}` };
+    return super.open({ ...target, headers, port: Number(port) }, body, timeoutMs);
+  }
+}
+
+const client = new TestClient(root, { cert: "", key: "" });
+t.teardown(() => client.close());
+const context = { scope: scopeFor(t), clock: systemClock, random: systemRandom, logger: quietLogger };
+const onChange = (): void => undefined;
+const loop = { ...context, client, onChange, nodeId: "own", reconciler: new Reconciler(context, onChange) };
+const DEFAULT = "/api/v1/namespaces/default";
+await until("the default namespace", DEADLINE_MS, () => client.get(DEFAULT));
+
+function objectOf(kind: string, name: string, rest: object = {}, metadata: object = {}): Manifest {
+  const isGlobal = kind === "Node" || kind === "PersistentVolume";
+  return {
+    apiVersion: "v1",
+    kind,
+    metadata: { name, ...(!isGlobal && { namespace: "default" }), ...metadata },
+    ...rest,
+  };
+}
+
+const CONTAINER = { name: "main", image: "busybox" };
+const podOf = (name: string, spec: object, metadata: object = {}): Manifest =>
+  objectOf("Pod", name, { spec: { containers: [CONTAINER], ...spec } }, metadata);
+const namesIn = async (path: string) =>
+  (await client.list<KubeObject>(path)).map(({ metadata }) => metadata.name);
+
+t.test("KubeClient repeats writes safely, and names what the server rejects", async (t) => {
+  const path = `${DEFAULT}/configmaps/prices`;
+  for (const tea of ["250", "300"]) await client.create(objectOf("ConfigMap", "prices", { data: { tea } }));
+  t.match(await client.get(path), { data: { tea: "250" } }, "create() keeps an existing object");
+  await t.rejects(client.patch(path, { metadata: { resourceVersion: "1" } }), { code: "conflict" });
+  await t.rejects(client.create(objectOf("ConfigMap", "No Name")), {
+    code: "invalid-object",
+    message: /No Name/,
+  });
+  await client.delete(path);
+  await client.delete(path);
+  await client.patch(path, { data: { tea: "1" } });
+  t.equal(await client.get(path), null);
+});
+
+t.test("KubeMirror reads all pages, and then follows changes", async (t) => {
+  const path = `${DEFAULT}/secrets`;
+  for (const name of "abcde") await client.create(objectOf("Secret", name));
+  const read = ({ metadata }: KubeObject) => (metadata.labels ? null : metadata.name);
+  const mirror = new KubeMirror({ ...loop, path, read, pageSize: 2 });
+  await eventually("the list", () => mirror.isKnown);
+  t.equal(mirror.all.join(""), "abcde");
+  await client.delete(`${path}/a`);
+  await client.patch(`${path}/b`, { metadata: { labels: { skipped: "yes" } } });
+  await client.create(objectOf("Secret", "f"));
+  await eventually("the last change", () => mirror.all.includes("f"));
+  t.equal(mirror.all.join(""), "cdef");
+});
+
+t.test("LocalPath deletes a volume's data only if its claim is gone and its policy says so", async (t) => {
+  const path = "/api/v1/persistentvolumes";
+  const volumes = {
+    bound: ["up", "Bound", "Delete"],
+    retained: ["up", "Released", "Retain"],
+    unreachable: ["down", "Released", "Delete"],
+    wasted: ["up", "Released", "Delete"],
+  };
+  for (const [name, [box, phase, persistentVolumeReclaimPolicy]] of Object.entries(volumes)) {
+    const spec = {
+      accessModes: ["ReadWriteOnce"],
+      capacity: { storage: "1Mi" },
+      hostPath: { path: "/none" },
+      persistentVolumeReclaimPolicy,
+    };
+    const metadata = {
+      labels: { [BOX_LABEL]: box },
+      annotations: { "pv.kubernetes.io/provisioned-by": PROVISIONER },
+    };
+    await client.create(objectOf("PersistentVolume", name, { spec }, metadata));
+    // No controller runs here, so the test does that work.
+    await client.patch(`${path}/${name}`, { metadata: { finalizers: null } });
+    await client.patch(`${path}/${name}/status`, { status: { phase } });
+  }
+  const erased: string[] = [];
+  const request = async (box: string, _method: string, name: Uint8Array) => {
+    erased.push(`${name} on ${box}`);
+    return name;
+  };
+  const storage = new LocalPath({ ...loop, name: "shop-1", bus: { request } });
+  await eventually("the volumes", () => storage.volumes.length === 4);
+  storage.reclaim(["up"]);
+  await eventually("the deletion", () => storage.volumes.every(({ name }) => name !== "wasted"));
+  t.strictSame(erased, ["wasted on up"]);
+  t.strictSame(await namesIn(path), ["bound", "retained", "unreachable"]);
+});
+
+t.test("a dead box's exclusive pods are deleted only after its fence has killed them", async (t) => {
+  const { objects } = (await ServiceTrio.start(t)).get(0);
+  const store: RecordStore = {
+    get: (key, options) => objects.get(key, { ...options, timeoutMs: DEADLINE_MS }),
+    write: (writes) => objects.write(writes, { timeoutMs: DEADLINE_MS }),
+  };
+  const [nodeId, name, clock] = ["dead", "shop-2", new ManualClock()];
+  const takeovers = new Takeovers(store, clock);
+  const mark = { id: 1, reason: "it is silent", isSilent: true };
+  const record = { leaseMs: 10_000, kubelet: null, holdsAddress: false, out: mark };
+  const storeMark = (out: Mark | null) =>
+    writeRecords(store, [{ nodeId, revision: null, record: { ...record, out } }]);
+  takeovers.update(new Map([[nodeId, { revision: 1, record }]]));
+  await client.create(objectOf("Node", name));
+  for (const [pod, kind] of Object.entries({
+    agent: "DaemonSet",
+    ledger: "StatefulSet",
+    web: "ReplicaSet",
+  })) {
+    const ownerReferences = [{ apiVersion: "apps/v1", kind, name: pod, uid: pod, controller: true }];
+    await client.create(podOf(pod, { nodeName: name }, { ownerReferences }));
+  }
+  const podsAfter = async (step: typeof beginMove): Promise<string> => {
+    await step({ ...loop, nodeId, name, mark, takeovers });
+    return (await namesIn(`${DEFAULT}/pods`)).join();
+  };
+
+  t.equal(await podsAfter(beginMove), "agent,ledger,web", "a mark that is not in the store moves nothing");
+  await storeMark(mark);
+  t.equal(await podsAfter(beginMove), "agent,ledger");
+  t.match(await client.request("GET", `/api/v1/nodes/${name}`), '"key":"trivet/out"');
+  clock.advance(14_999);
+  t.equal(await podsAfter(finishMove), "agent,ledger", "the wait lasts one and a half leases");
+  clock.advance(1);
+  await storeMark(null);
+  t.equal(await podsAfter(finishMove), "agent,ledger", "a box that has come back keeps its pods");
+  await storeMark(mark);
+  t.equal(await podsAfter(finishMove), "agent");
+  await deletePods(client, [{ namespace: "default", name: "agent", uid: "an earlier pod" }]);
+  t.strictSame(await namesIn(`${DEFAULT}/pods`), ["agent"], "a late deletion spares a new pod of that name");
+});
+
+t.test("reconcileCluster() installs admission policies that protect the boxes", async (t) => {
+  // This lacks the parts that only the removal of a box needs.
+  const cluster = {
+    ...loop,
+    local: { client, installation: { certificates: { root, frontProxy: root } } },
+    roster: { ...EMPTY_ROSTER, boxes: { own: { name: "shop-1", address: "192.0.2.1", subnet: 1 } } },
+    spec: { ranges: EMPTY_ROSTER.ranges, reservedPorts: [8883, 30_001] },
+    addons: [],
+    serving: ["own"],
+    isMember: () => true,
+    takeovers: { outageOf: () => null },
+  } as unknown as Parameters<typeof reconcileCluster>[0];
+  await until("the last object", DEADLINE_MS, () => {
+    reconcileCluster(cluster);
+    return client.get("/apis/storage.k8s.io/v1/storageclasses/local-path");
+  });
+  const refusalOf = (object: Manifest) => client.apply(object, { isDryRun: true }).then(() => null, String);
+  const onPort = (hostPort: number) =>
+    podOf("new", { containers: [{ ...CONTAINER, ports: [{ containerPort: 80, hostPort }] }] });
+  const onNodePort = (nodePort: number) =>
+    objectOf("Service", "new", { spec: { type: "NodePort", ports: [{ port: 80, nodePort }] } });
+  const harmful = {
+    "Use another hostPort": onPort(8883),
+    "Use another node port": onNodePort(30_001),
+    "can evict the pods": podOf("new", { priorityClassName: "system-node-critical" }),
+    "can mount the box's own disk": podOf("new", { volumes: [{ name: "disk", fc: { wwids: ["1"] } }] }),
+  };
+  // The API server loads a new policy in the background.
+  for (const [advice, object] of Object.entries(harmful))
+    t.match(await until(advice, DEADLINE_MS, () => refusalOf(object)), advice);
+  for (const object of [onPort(8080), onNodePort(30_002)]) t.equal(await refusalOf(object), null);
+});
+
+t.test("the add-on metrics does not report that it works before kubectl can find its API", async (t) => {
+  // The API server fetches `/apis` for its discovery document. It forwards other requests even while that fails.
+  let isDiscoverable = false;
+  const { certificate: cert, key } = await selfSigned(t.testdir());
+  const server = createServer({ cert, key }, (request, response) => {
+    if (request.url === "/apis" && !isDiscoverable) response.writeHead(503).end();
+    else void serveMetrics(client, request, response);
+  });
+  t.teardown(() => void server.close().closeAllConnections());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const objects = loadAll(readFileSync(projectPath("configs/addons/metrics.yaml"), "utf8")) as Manifest[];
+  for (const object of objects.filter(({ kind }) => kind.endsWith("Service"))) {
+    const ownPort = `${(server.address() as AddressInfo).port}`;
+    await client.apply(JSON.parse(JSON.stringify(object).replace(`${PORTS.addons}`, ownPort)));
+  }
+  await until("requests are forwarded", DEADLINE_MS, () => client.get(`/apis/${GROUP}`).catch(() => null));
+  const kubectl = [`--server=https://127.0.0.1:${port}`, `--token=${TOKEN}`, "--insecure-skip-tls-verify"];
+  const isFound = async (): Promise<boolean> => {
+    const args = [...kubectl, `--cache-dir=${t.testdirName}`, "api-versions"];
+    return (await promisify(execFile)(pathOf("kubectl"), args)).stdout.includes(GROUP);
+  };
+
+  const checks = new EventEmitter();
+  const reconciler = new Reconciler(context, () => checks.emit("ended"));
+  const reconcile = startMetrics({ ...loop, reconciler } as unknown as AddonContext);
+  reconcile();
+  await once(checks, "ended");
+  t.same([await isFound(), reconcile().isWorking], [false, false]);
+  isDiscoverable = true;
+  // A change makes the API server try again now, instead of in a minute.
+  await client.patch("/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io", {
+    spec: { versionPriority: 101 },
+  });
+  await until("it works", DEADLINE_MS, async () => reconcile().isWorking || null);
+  t.ok(await isFound());
+});

@@ -1,0 +1,99 @@
+import { existsSync } from "node:fs";
+import { mkdtemp, readdir, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { t } from "tap";
+import { AgentProcess } from "../../harness/agent-process.ts";
+import { freePorts } from "../../harness/free-ports.ts";
+import { needPrograms } from "../../harness/programs.ts";
+import { TestCluster } from "../../harness/test-cluster.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+
+needPrograms("faketime");
+
+const HOUR_S = 3_600;
+const YEAR_S = 365 * 24 * HOUR_S;
+/** Debian has one library directory per architecture under `LIBRARIES`. `FAKETIME` is relative to one of them. */
+const LIBRARIES = "/usr/lib";
+const FAKETIME = "faketime/libfaketimeMT.so.1";
+
+/** Three agents whose wall clocks can be set, each by a file; their monotonic clocks are real. */
+async function startWithClocks() {
+  const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
+  const libraries = (await readdir(LIBRARIES)).map((name) => join(LIBRARIES, name, FAKETIME));
+  const ports = await freePorts(6);
+  const clockOf = (name: string): string => join(directory, `${name}.clock`);
+  const setClock = (name: string, aheadS: number): Promise<void> =>
+    writeFile(clockOf(name), `${aheadS < 0 ? "" : "+"}${aheadS}\n`);
+  const agents = ports.slice(3).map((mqtt, nth) => {
+    const name = `n${nth + 1}`;
+    const environment = {
+      LD_PRELOAD: libraries.find((path) => existsSync(path)) ?? "",
+      FAKETIME_TIMESTAMP_FILE: clockOf(name),
+      FAKETIME_NO_CACHE: "1",
+      FAKETIME_DONT_FAKE_MONOTONIC: "1",
+      NO_FAKE_STAT: "1",
+    };
+    const peers = ports.slice(3).filter((port) => port !== mqtt);
+    return new AgentProcess({
+      ...{ name, directory: join(directory, name), http: ports[nth] ?? 0, mqtt },
+      args: ["--bootstrap-expect", "3", ...peers.flatMap((port) => ["--peer", `mqtts://127.0.0.1:${port}`])],
+      node: ["env", ...Object.entries(environment).map((pair) => pair.join("=")), process.execPath],
+    });
+  });
+  for (const { name } of agents) await setClock(name, 0);
+  return { cluster: await TestCluster.startAll(directory, agents), setClock };
+}
+
+t.test("wrong clocks", async (t) => {
+  const { cluster, setClock } = await startWithClocks();
+  t.teardown(() => cluster.end());
+  const { agents } = cluster;
+  const [first] = agents;
+  if (first === undefined) throw new Error("no agent");
+  await first.execute(["CREATE TABLE dated (id INTEGER PRIMARY KEY, at DEFAULT (unixepoch()))"]);
+  /** Inserts a row and returns how far its timestamp is from the real time, in seconds. */
+  const offBy = async (parameters = ""): Promise<number> => {
+    const sql = "INSERT INTO dated DEFAULT VALUES RETURNING at";
+    const answer = await first.execute([sql], parameters);
+    return Number(answer.results?.[0]?.values?.[0]?.[0]) - Date.now() / 1_000;
+  };
+  const isNear = (offS: number, wantedS: number): boolean => Math.abs(offS - wantedS) < HOUR_S / 2;
+
+  await t.test(
+    "a leader whose clock jumps transfers leadership to a node with a correct clock",
+    async (t) => {
+      const leader = await cluster.untilLed();
+      await setClock(leader.name, HOUR_S);
+      const status = await leader.untilStatus("another one leads", ({ raft, node }) => {
+        return raft.leader !== null && raft.leader.nodeId !== node.id && node.conditions.length > 0;
+      });
+      t.match(status.node.conditions, [/^This node's clock is 1 h ahead of most other nodes/]);
+      t.match(status.cluster.health, /^HA: yes/);
+      t.ok(isNear(await offBy(), 0));
+      await setClock(leader.name, 0);
+      await leader.untilStatus("it reports no problems", ({ node }) => node.conditions.length === 0);
+    },
+  );
+
+  await t.test("the cluster's time recovers after all clocks were wrong, and sessions survive", async (t) => {
+    const { session } = await first.post("/db/session", "");
+    const guard = `?session=${session}&sequence=1`;
+    const written = await offBy(guard);
+    for (const { name } of agents) await setClock(name, 3 * YEAR_S);
+    await until("a row from the future", DEADLINE_MS, async () =>
+      isNear(await offBy(), 3 * YEAR_S) ? true : null,
+    );
+    t.ok(isNear(await offBy(guard), written), "the retry gets the original response");
+    for (const { name } of agents) await setClock(name, 0);
+    t.ok(isNear(await offBy(), 0), "the first row after the clocks are corrected has the right time");
+    t.ok(isNear(await offBy(guard), written));
+    const leader = await cluster.untilLed();
+    await until("the log says so", DEADLINE_MS, async () =>
+      agents.some(({ lines }) => lines.some((line) => line.includes("Cluster time moved back")))
+        ? true
+        : null,
+    );
+    t.match((await leader.status()).raft.role, "leader");
+  });
+});

@@ -1,0 +1,153 @@
+import { execFile, execFileSync } from "node:child_process";
+import { once } from "node:events";
+import {
+  createReadStream,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
+import { basename, dirname, join } from "node:path";
+import { promisify } from "node:util";
+import { projectPath } from "./project.ts";
+import { RELEASE_KEY } from "./release-key.ts";
+
+const SOURCES = Object.fromEntries(
+  ["kubernetes.json", "node.json"].map((name) => [
+    name,
+    readFileSync(projectPath(`configs/${name}`), "utf8"),
+  ]),
+);
+const [, COREDNS] = JSON.parse(SOURCES["kubernetes.json"] ?? "");
+const [NODE] = JSON.parse(SOURCES["node.json"] ?? "");
+/** This machine's architecture, as Debian names it. */
+export const ARCH = process.arch.replace("x64", "amd64");
+const SERVER = [
+  "kube-apiserver",
+  "kube-controller-manager",
+  "kube-scheduler",
+  "kube-proxy",
+  "kubelet",
+  "kubectl",
+];
+
+/**
+ * Writes archives with upstream's layout and their checksums into `directory`, because the real ones cannot be downloaded here. `pathOf`
+ * returns the path of each program.
+ */
+export function writeArchives(
+  directory: string,
+  arch: string,
+  version: string,
+  pathOf: (name: string) => string,
+): void {
+  const unpacked = join(directory, arch);
+  const bin = join(unpacked, "kubernetes/server/bin");
+  for (const path of [bin, join(unpacked, "kubernetes/LICENSES")]) mkdirSync(path, { recursive: true });
+  for (const name of SERVER) symlinkSync(pathOf(name), join(bin, name));
+  symlinkSync(pathOf("coredns"), join(unpacked, "coredns"));
+  writeFileSync(join(bin, "kube-apiserver.docker_tag"), `${version}\n`);
+  const [server, dns] = [
+    `kubernetes-server-linux-${arch}.tar.gz`,
+    `coredns_${COREDNS.version}_linux_${arch}.tgz`,
+  ];
+  // Kubernetes publishes only the digits, and CoreDNS also the file's name.
+  writeFileSync(
+    join(directory, `${server}.sha512`),
+    pack(unpacked, "kubernetes", server, "sha512").slice(0, 128),
+  );
+  writeFileSync(join(directory, `${dns}.sha256`), pack(unpacked, "coredns", dns, "sha256"));
+}
+
+/** Does the same for Node, with the one that runs this test. */
+function writeNodeArchive(directory: string): void {
+  const [unpacked, name] = [join(directory, "node"), `node-${process.version}-linux-${process.arch}`];
+  mkdirSync(join(unpacked, name, "bin"), { recursive: true });
+  symlinkSync(process.execPath, join(unpacked, name, "bin/node"));
+  writeFileSync(join(unpacked, name, "LICENSE"), "");
+  const line = pack(unpacked, name, `node-v${NODE.version}-linux-${process.arch}.tar.gz`, "sha256");
+  writeFileSync(join(directory, "SHASUMS256.txt"), `${"0".repeat(64)}  node-v${NODE.version}.pkg\n${line}`);
+}
+
+/** Packs `content` of the directory `unpacked` into an archive beside that directory. Returns its checksum line. */
+function pack(unpacked: string, content: string, name: string, algorithm: string): string {
+  const flags = ["--dereference", "--hard-dereference", "--use-compress-program=gzip -1"];
+  const cwd = dirname(unpacked);
+  execFileSync("tar", [...flags, "-cf", name, "-C", unpacked, content], { cwd });
+  return execFileSync(`${algorithm}sum`, [name], { cwd, encoding: "utf8" });
+}
+
+/** Runs a script of `systemd/` in `directory`, while a web server with the files of that directory stands in for upstream. */
+async function runWithUpstream(directory: string, script: string, flags: readonly string[]): Promise<void> {
+  const server = createServer(({ url = "" }, response) => {
+    createReadStream(join(directory, basename(url)))
+      .on("error", () => response.writeHead(404).end())
+      .pipe(response);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  for (const [name, text] of Object.entries(SOURCES))
+    writeFileSync(join(directory, name), text.replace(/https:\/\/[^/]+/g, origin));
+  const args = [projectPath(`systemd/${script}`), "--cache", "cache", ...flags];
+  await promisify(execFile)(process.execPath, args, { cwd: directory }).finally(() => server.close());
+}
+
+/** Runs `npm run deb:kubernetes` with the archives in `directory`. The packages and the lock file go there, too. */
+export function makePackages(directory: string, ...flags: readonly string[]): Promise<void> {
+  return runWithUpstream(directory, "make-kubernetes-deb.mjs", [
+    "--sources",
+    "kubernetes.json",
+    "--to",
+    ".",
+    ...flags,
+  ]);
+}
+
+/** Writes archives of this machine's Kubernetes into the new directory `directory`. Returns its version. */
+function writeOwnArchives(directory: string, pathOf: (name: string) => string): string {
+  const [version = ""] =
+    /\d+\.\d+\.\d+/.exec(execFileSync(pathOf("kubelet"), ["--version"], { encoding: "utf8" })) ?? [];
+  mkdirSync(directory);
+  writeArchives(directory, ARCH, `v${version}`, pathOf);
+  return version;
+}
+
+/** Builds trivet-kubernetes in `directory`. Resolves with the package's path and the version of Kubernetes. */
+export async function makeKubernetesPackage(directory: string, pathOf: (name: string) => string) {
+  const version = writeOwnArchives(directory, pathOf);
+  await makePackages(directory, "--arch", ARCH);
+  return {
+    version,
+    path: join(directory, readdirSync(directory).find((name) => name.endsWith(".deb")) ?? ""),
+  };
+}
+
+/** Runs `npm run release` for this machine's architecture, with its Node and with the Kubernetes at `pathOf`. The files go to `to`. */
+export async function makeRelease(
+  to: string,
+  pathOf: (name: string) => string,
+  ...flags: readonly string[]
+): Promise<void> {
+  const directory = `${to}.upstream`;
+  try {
+    writeOwnArchives(directory, pathOf);
+    writeNodeArchive(directory);
+    await runWithUpstream(directory, "make-release.mjs", [
+      "--key",
+      RELEASE_KEY.file,
+      "--sources",
+      ".",
+      "--arch",
+      ARCH,
+      "--to",
+      to,
+      ...flags,
+    ]);
+  } finally {
+    rmSync(directory, { recursive: true, force: true });
+  }
+}

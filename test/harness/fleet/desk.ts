@@ -1,0 +1,243 @@
+import { type ChildProcess, spawn } from "node:child_process";
+import { randomInt } from "node:crypto";
+import { once } from "node:events";
+import { openSync, readFileSync } from "node:fs";
+import { appendFile, cp, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { setTimeout as delay } from "node:timers/promises";
+import type { Test } from "tap";
+import { KILL_WITH_PARENT } from "../agent-place.ts";
+import { AgentProcess } from "../agent-process.ts";
+import { BUNDLE } from "../bundle.ts";
+import { freePorts } from "../free-ports.ts";
+import { pathOf } from "../programs.ts";
+import { type Outcome, runTrivet, startTrivet } from "../run-trivet.ts";
+import { DEADLINE_MS, until } from "../until.ts";
+
+/** A site that has lost the broker reconnects after a random delay of up to a minute. */
+export const WAIT_MS = 2 * DEADLINE_MS;
+
+/** A directory in which a person types commands. */
+export class Desk {
+  readonly directory: string;
+
+  constructor(directory: string) {
+    this.directory = directory;
+  }
+
+  path(name: string): string {
+    return join(this.directory, name);
+  }
+
+  read(name: string): Promise<string> {
+    return readFile(this.path(name), "utf8");
+  }
+
+  /** Runs `trivet`. `line` is split at spaces, and `more` is not. */
+  try(line: string, ...more: readonly string[]): Promise<Outcome> {
+    return runTrivet([...line.split(" "), ...more], {
+      cwd: this.directory,
+      env: { USER: "bo", HOME: this.directory },
+    });
+  }
+
+  /** Like `try`, but rejects if the command fails. Resolves with its output. */
+  async run(line: string, ...more: readonly string[]): Promise<string> {
+    const { code, stdout, stderr } = await this.try(line, ...more);
+    if (code !== 0) throw new Error(`trivet ${line}: exit code ${code}: ${stdout}${stderr}`);
+    return stdout;
+  }
+
+  /** Repeats a command until its output or its error matches. */
+  async until(line: string, wanted: RegExp): Promise<string> {
+    let shown = "";
+    return until(`trivet ${line} shows ${wanted}`, WAIT_MS, async () => {
+      const { stdout, stderr } = await this.try(line);
+      shown = stdout + stderr;
+      return wanted.test(shown) ? shown : null;
+    }).catch((error: Error) => Promise.reject(new Error(`${error.message}\n${shown}`)));
+  }
+
+  /** Starts a command that runs until the test ends. Resolves with a function that returns its output so far. */
+  start(t: Pick<Test, "teardown">, line: string): () => string {
+    const child = startTrivet(line.split(" "), { cwd: this.directory });
+    const exited = once(child, "exit");
+    t.teardown(() => child.kill() && exited);
+    let output = "";
+    for (const stream of [child.stdout, child.stderr])
+      stream.on("data", (chunk) => {
+        output += chunk;
+      });
+    return () => output;
+  }
+}
+
+/** The desk of the fleet `shop`, with Mosquitto running on the files that `fleet init` has written. */
+export class Office extends Desk {
+  readonly #boxes: AgentProcess[] = [];
+  /** The brokers of each site's boxes, which stand in for multicast DNS. */
+  readonly #peers = new Map<string, string[]>();
+  readonly #lines: string[] = [];
+  #mosquitto: ChildProcess | null = null;
+
+  static async open(t: Pick<Test, "teardown">, ...sites: readonly string[]): Promise<Office> {
+    const office = new Office(await mkdtemp(join(tmpdir(), "trivet-office-")));
+    t.teardown(async () => {
+      await Promise.all(office.#boxes.filter(({ isRunning }) => isRunning).map((box) => box.kill()));
+      office.#mosquitto?.kill("SIGKILL");
+      await rm(office.directory, { recursive: true, force: true, maxRetries: 10 });
+    });
+    // The server's ports are fixed, so each test gets a loopback address of its own.
+    await office.run(
+      `fleet init shop --host 127.${randomInt(100, 200)}.${randomInt(256)}.${randomInt(1, 255)}`,
+    );
+    await office.run("fleet enrol", ...sites);
+    // Started by root, Mosquitto would change to a user who cannot read the directory.
+    await appendFile(office.path("server/mosquitto.conf"), "user root\n");
+    await office.restartBroker();
+    return office;
+  }
+
+  /** Starts Mosquitto. If it is running, kills it first. */
+  async restartBroker(): Promise<void> {
+    if (this.#mosquitto?.kill("SIGKILL")) await once(this.#mosquitto, "exit");
+    const known = this.#lines.length;
+    const [program = "", ...args] = [...KILL_WITH_PARENT, pathOf("mosquitto"), "-c", "mosquitto.conf"];
+    const mosquitto = spawn(program, args, { cwd: this.path("server"), stdio: ["ignore", "ignore", "pipe"] });
+    this.#mosquitto = mosquitto;
+    createInterface({ input: mosquitto.stderr }).on("line", (line) => this.#lines.push(line));
+    await until(
+      "Mosquitto listens",
+      DEADLINE_MS,
+      async () => this.#lines.slice(known).some((line) => / running$/.test(line)) || null,
+    );
+  }
+
+  /** Does what `trivet-broker-reload.service` does after a password has changed. */
+  async reloadBroker(): Promise<void> {
+    const known = this.#lines.length;
+    this.#mosquitto?.kill("SIGHUP");
+    await until(
+      "Mosquitto reloads",
+      DEADLINE_MS,
+      async () => this.#lines.slice(known).some((line) => line.includes("Reloading")) || null,
+    );
+  }
+
+  /** Runs `trivet card`, and returns a box that has the card's files. The box is off. */
+  async prepareBox(site: string, name: string, ...flags: readonly string[]): Promise<AgentProcess> {
+    const card = this.path(`card-${this.#boxes.length}`);
+    await mkdir(join(card, "trivet"), { recursive: true });
+    await writeFile(join(card, "trivet/README.txt"), "");
+    await this.run(`card ${card} --site ${site} --name ${name}`);
+    const [http = 0, mqtt = 0] = await freePorts(2);
+    const peers = this.#peers.get(site) ?? [];
+    this.#peers.set(site, [...peers, "--peer", `mqtts://127.0.0.1:${mqtt}`]);
+    const files = [
+      "--config",
+      join(card, "trivet/trivet.yaml"),
+      "--site-file",
+      join(card, "trivet/trivet-site"),
+    ];
+    const box = new AgentProcess({
+      name,
+      directory: `${card}-data`,
+      http,
+      mqtt,
+      key: join(card, "trivet/trivet-key"),
+      args: [...files, "--app-dir", `${card}-apps`, ...peers, ...flags],
+    });
+    this.#boxes.push(box);
+    return box;
+  }
+
+  /** Starts the boxes `till-1` to `till-3` of a site. Resolves once the site is healthy. */
+  async openSite(site: string): Promise<readonly [AgentProcess, AgentProcess, AgentProcess]> {
+    const prepare = (nth: number) => this.prepareBox(site, `till-${nth}`, "--bootstrap-expect", "3");
+    const boxes = [await prepare(1), await prepare(2), await prepare(3)] as const;
+    for (const box of boxes) box.start();
+    await this.until(`fleet status ${site}`, /health +ok\n.*boxes +3\n/s);
+    return boxes;
+  }
+
+  /** Gives a person a grant, as docs/remote-access.md describes. Resolves with that person's desk. */
+  async hire(name: string, terms: string): Promise<Desk> {
+    const desk = new Desk(this.path(name));
+    await mkdir(desk.path("secrets"), { recursive: true });
+    await desk.run("fleet keygen secrets/operator.key");
+    await this.run(`fleet grant ${name} --key ${desk.path("secrets/operator.key.pem")} ${terms}`);
+    await cp(this.path("fleet.json"), desk.path("fleet.json"));
+    await cp(this.path(`${name}.grant`), desk.path("secrets/operator.grant"));
+    await this.reloadBroker();
+    return desk;
+  }
+
+  /** Publishes the first document, which sends the table `sale`, and starts the collector. Resolves with a function that returns its messages. */
+  async collect(
+    t: Pick<Test, "teardown">,
+  ): Promise<() => readonly { readonly topic: string; readonly body: Record<string, unknown> }[]> {
+    await appendFile(this.path("fleet.yaml"), "settings: { capture: [sale] }\n");
+    await this.run("fleet publish");
+    const path = this.path("lines.jsonl");
+    const [program = "", ...args] = [
+      ...KILL_WITH_PARENT,
+      process.execPath,
+      BUNDLE,
+      "fleet",
+      "collect",
+      "--into",
+      "-",
+    ];
+    const child = spawn(program, args, {
+      cwd: this.directory,
+      stdio: ["ignore", openSync(path, "a"), "ignore"],
+    });
+    t.teardown(() => child.kill() && once(child, "exit"));
+    return () =>
+      (readFileSync(path, "utf8").match(/^\{.*\}\n/gm) ?? []).map((line) => {
+        const { topic, text } = JSON.parse(line);
+        return { topic, body: JSON.parse(text) };
+      });
+  }
+}
+
+/** A till that sells through any running box, and repeats a sale until it is acknowledged. */
+export class Till {
+  /** The ids of the acknowledged sales are 1 to this number. */
+  sold = 0;
+  readonly #boxes: readonly AgentProcess[];
+
+  /** `boxes` may grow later. */
+  constructor(boxes: readonly AgentProcess[]) {
+    this.#boxes = boxes;
+  }
+
+  async sell(): Promise<void> {
+    const statements = [
+      "CREATE TABLE IF NOT EXISTS sale (id INTEGER PRIMARY KEY)",
+      `INSERT OR IGNORE INTO sale VALUES (${this.sold + 1})`,
+    ];
+    let nth = 0;
+    await until("a sale", DEADLINE_MS, async () => {
+      const running = this.#boxes.filter(({ isRunning }) => isRunning);
+      const answer = await running[nth++ % running.length]
+        ?.execute(statements, "?timeout=2s")
+        .catch(() => null);
+      return answer?.results?.[1]?.error === undefined && answer?.status === 200 ? true : null;
+    });
+    this.sold++;
+  }
+
+  /** Sells a few times a second until `work` has settled. */
+  async during<T>(work: Promise<T>): Promise<T> {
+    const done = work.then(
+      () => true,
+      () => true,
+    );
+    do await this.sell();
+    while (!(await Promise.race([done, delay(250, false)])));
+    return work;
+  }
+}

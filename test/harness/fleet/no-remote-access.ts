@@ -1,0 +1,29 @@
+import type { FleetSiteOptions } from "../../../agent/services/fleet/site/fleet-site.ts";
+import { MemoryDirectory } from "../memory-directory.ts";
+
+function none(): never {
+  throw new Error("this test has no other boxes, and opens no tunnel");
+}
+
+/** The options of a `FleetSite` that is alone, and that nobody connects to. */
+export function withoutRemoteAccess() {
+  const ignore = () => () => undefined;
+  return {
+    nodeId: "n1",
+    bus: {
+      peers: () => new Map(),
+      handle: ignore,
+      onDatagram: ignore,
+      request: none,
+      send: none,
+      keyMismatches: () => [],
+    },
+    directory: new MemoryDirectory(),
+    membership: {} as FleetSiteOptions["membership"],
+    remoteAccess: "off",
+    clusterKeyId: () => "",
+    tunnelBytesPerS: none,
+    serveApi: none,
+    connectKubernetes: none,
+  } as const;
+}
