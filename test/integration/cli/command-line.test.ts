@@ -455,6 +455,13 @@ t.test("trivet writes all of its output, even if the reader is slow", async (t) 
   t.equal((await text(stdout)).split("\n").at(-2), "1000 rows");
 });
 
+t.test("no library runs a program while trivet loads", async (t) => {
+  const guard = `import childProcess from "node:child_process";
+    for (const name of ["execSync", "execFileSync", "spawnSync"]) childProcess[name] = () => process.exit(9);`;
+  const env = { NODE_OPTIONS: `--import=data:text/javascript,${encodeURIComponent(guard)}` };
+  t.match(await runTrivet(["version"], { env }), { code: 0, stderr: "" });
+});
+
 t.test("trivet dev refuses data that it cannot resume", async (t) => {
   const directory = t.testdir();
   const nodes = [{ name: "node-1", http: 1, mqtt: 2, etcd: 3, devices: 4 }];
