@@ -19,6 +19,7 @@ jobs:
       matrix:
         # The container's Node 20, which Debian 13 ships, and conda-forge's Node 24.
         node: ["", "24"]
+        shard: [1/3, 2/3, 3/3]
     # .ci/run installs Debian's packages, and only as root. The tests create network namespaces (--privileged), and wait for orphaned
     # processes to disappear (--init).
     container:
@@ -33,4 +34,10 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run ${{ matrix.node }}
+      - run: .ci/run ${{ matrix.node }} --shard ${{ matrix.shard }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: output-${{ strategy.job-index }}
+          path: .build/output
+          include-hidden-files: true

@@ -13,17 +13,12 @@ export interface RunOptions extends FileOptions {
   readonly print: (text: string) => void;
 }
 
-/** Starts the files in order. Prints each failure when its file ends, and then a summary. Resolves with true if all files passed. */
-export async function runFiles(files: readonly TestFile[], options: RunOptions): Promise<boolean> {
-  const { jobs, print } = options;
-  const startMs = performance.now();
-  print(`Running ${files.length} test files, ${jobs} at a time.`);
-  const results = await runPool(files, options);
-  print(summarize(results, (performance.now() - startMs) / 1_000));
-  return !results.some(hasFailed);
-}
-
-async function runPool(files: readonly TestFile[], options: RunOptions): Promise<readonly FileResult[]> {
+/** Starts the files in order, and prints a line as soon as one fails. Resolves with the results in the order in which the files ended. */
+export async function runFiles(
+  files: readonly TestFile[],
+  options: RunOptions,
+): Promise<readonly FileResult[]> {
+  options.print(`Running ${files.length} test files, ${options.jobs} at a time.`);
   const results: FileResult[] = [];
   // All workers take from one iterator.
   const queue = files.values();
@@ -32,7 +27,7 @@ async function runPool(files: readonly TestFile[], options: RunOptions): Promise
       const result = await runFile(file, options);
       results.push(result);
       options.onEnded?.(file);
-      if (hasFailed(result)) options.print(`\n${describeFailed(result)}`);
+      if (hasFailed(result)) options.print(headline(result));
       else if (options.isVerbose) options.print(`PASS ${file.name} (${result.seconds.toFixed(0)} s)`);
     }
   };
@@ -40,7 +35,7 @@ async function runPool(files: readonly TestFile[], options: RunOptions): Promise
   return results;
 }
 
-function hasFailed({ failure }: FileResult): boolean {
+export function hasFailed({ failure }: FileResult): boolean {
   return failure !== null;
 }
 
@@ -63,7 +58,8 @@ function describeFailed(result: FileResult): string {
   return parts.filter((part) => part !== "").join("\n");
 }
 
-function summarize(results: readonly FileResult[], seconds: number): string {
+/** Describes each failure in full, and then the totals. Print this last, because a CI service may keep only the end of a long log. */
+export function summarize(results: readonly FileResult[], seconds: number): string {
   const failed = results.filter(hasFailed);
   const noisy = results.filter((result) => !hasFailed(result) && result.stderr !== "");
   const slowest = results.toSorted((a, b) => b.seconds - a.seconds).slice(0, SLOWEST_SHOWN);
@@ -71,6 +67,7 @@ function summarize(results: readonly FileResult[], seconds: number): string {
     results.reduce((total, result) => total + count(result), 0);
   return [
     "",
+    ...failed.map((result) => `${describeFailed(result)}\n`),
     ...describeSkips(results),
     ...noisy.map(({ file, stderr }) => `STDERR ${file.name}: ${stderr.split("\n", 1)[0]}`),
     ...failed.map(headline),

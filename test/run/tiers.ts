@@ -15,21 +15,18 @@ export interface Tier {
 }
 
 const SUFFIX = ".test.js";
-const CORES = availableParallelism();
+/** Tests spend some of their time waiting, so there is one job more than there are cores. Further jobs would only starve the agents. */
+const JOBS = availableParallelism() + 1;
 
-/** Each tier is a folder in `test/`. Most tests spend some of their time waiting, so there are more jobs than cores. */
+/** Each tier is a folder in `test/`. */
 export const TIERS: Readonly<Record<string, Tier>> = {
-  unit: { about: "needs only Node", jobs: CORES + 1, timeoutMs: 5 * DEADLINE_MS },
+  unit: { about: "needs only Node", jobs: JOBS, timeoutMs: 5 * DEADLINE_MS },
   integration: {
     about: "parts of the agent with real threads, sockets and programs such as Mosquitto",
-    jobs: 2 * CORES,
+    jobs: JOBS,
     timeoutMs: 10 * DEADLINE_MS,
   },
-  cluster: {
-    about: "real agents",
-    jobs: 2 * CORES,
-    timeoutMs: 10 * DEADLINE_MS,
-  },
+  cluster: { about: "real agents", jobs: JOBS, timeoutMs: 10 * DEADLINE_MS },
   system: {
     about: "root, Kubernetes, systemd, qemu, long forms and random seeds",
     jobs: 1,

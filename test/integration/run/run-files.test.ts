@@ -2,7 +2,7 @@ import { readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
 import { mergedSource } from "../../run/merged-source.ts";
-import { runFiles } from "../../run/run-files.ts";
+import { hasFailed, runFiles, summarize } from "../../run/run-files.ts";
 
 const TAP = `import { t } from "${import.meta.resolve("tap")}";`;
 
@@ -15,7 +15,7 @@ async function run(t: Test, sources: Readonly<Record<string, string>>) {
     return { name, path };
   });
   const printed: string[] = [];
-  const hasPassed = await runFiles(files, {
+  const results = await runFiles(files, {
     jobs: 2,
     timeoutSeconds: 120,
     env: {},
@@ -23,7 +23,8 @@ async function run(t: Test, sources: Readonly<Record<string, string>>) {
     isVerbose: false,
     print: (text) => printed.push(text),
   });
-  return { hasPassed, directory, output: printed.join("\n") };
+  const output = [...printed, summarize(results, 0)].join("\n");
+  return { hasPassed: !results.some(hasFailed), directory, output };
 }
 
 t.test("runFiles() sums up files that pass, with the reasons of skipped tests and any warning", async (t) => {
