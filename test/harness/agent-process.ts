@@ -119,8 +119,12 @@ export class AgentProcess {
       stdio: ["ignore", "ignore", "pipe"],
     });
     this.#child = child;
-    createInterface({ input: child.stderr }).on("line", (line) => {
+    const log = (line: string): void =>
       appendFileSync(this.#logPath, `${new Date().toISOString()} ${line}\n`);
+    // A test sees an agent that has exited only as a refused connection.
+    child.once("close", (code, signal) => log(`The process ended with ${signal ?? `exit code ${code}`}.`));
+    createInterface({ input: child.stderr }).on("line", (line) => {
+      log(line);
       this.#lines.push(line);
       this.#lineCount += 1;
       if (this.#lines.length > LINES_MAX) this.#lines.shift();

@@ -6,11 +6,11 @@ type Chapter = readonly [title: string, chapter: (t: Test, cluster: TestCluster)
 const TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite_%'";
 
 /**
- * Runs the chapters in order against one cluster of three agents, which have a key and otherwise default settings. Each chapter
+ * Runs the chapters in order against one cluster of three agents, which have a key, `args` and otherwise default settings. Each chapter
  * starts from the state that the previous one left.
  */
-export async function live(chapters: readonly Chapter[]): Promise<void> {
-  const cluster = await TestCluster.start(3);
+export async function live(chapters: readonly Chapter[], args: readonly string[] = []): Promise<void> {
+  const cluster = await TestCluster.start(3, args);
   t.teardown(() => cluster.end());
 
   for (const [title, chapter] of chapters) {

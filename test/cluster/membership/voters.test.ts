@@ -12,7 +12,7 @@ import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const WAIT_MS = 2 * DEADLINE_MS;
-const { graceMs, shrinkMs } = DEFAULT_PLACEMENT_POLICY;
+const { graceMs } = DEFAULT_PLACEMENT_POLICY;
 const key = await newKeyFile(t.testdir());
 
 /** Starts the first of four boxes, and resolves with all of them once it has a cluster with a table. */
@@ -48,8 +48,8 @@ t.test("a site keeps three voters until a person decides otherwise", async (t) =
   for (const agent of [a, b, c]) await untilHealth(agent, /^HA: yes, .* failure$/);
 
   await c.kill();
-  // No event shows that the planner has left the voters alone.
-  await delay(shrinkMs + graceMs);
+  // The planner's own tests show, in simulated time, that it keeps three voters however long one is away.
+  await untilHealth(b, /^degraded/);
   t.match(await check(b), { code: 3, stdout: /^degraded: 2 of 3 voters/ });
   const [leader, survivor] = (await a.status()).raft.role === "leader" ? [a, b] : [b, a];
   await leader.kill();

@@ -45,14 +45,25 @@ t.test("the whole database can be backed up and restored", async (t) => {
   t.teardown(() => cluster.end());
   const [first, second, third] = cluster.agents;
   if (first === undefined || second === undefined || third === undefined) throw new Error("three agents");
-  const clients = new BackupApiClient([third.url]);
   await first.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)"]);
+
+  // This client gives up after 30 seconds. With the large database, it would test the speed of the machine.
+  await t.test("rqlite's client makes and restores a backup", async (t) => {
+    const client = new BackupApiClient([third.url]);
+    await third.execute(["INSERT INTO sale VALUES (1, 'tea')"]);
+    const small = await buffer(await client.backup());
+    await third.execute(["DELETE FROM sale"]);
+    t.match(await buffer(await client.load(small, "dump")), /rows_affected/);
+    await requireSame(t, cluster, [[1, 1, "tea", "tea"]]);
+    await third.execute(["DELETE FROM sale"]);
+  });
+
   for (let rows = 0; rows < ROWS; rows += 10_000) {
     t.match(await first.executeSlow([FILL], "?timeout=60s"), { results: [{ rows_affected: 10_000 }] });
   }
   await cluster.untilEqual();
   const sums = await first.rows(SUMS);
-  const backup = await buffer(await clients.backup());
+  const backup = Buffer.from(await (await fetch(`${third.url}/db/backup`)).arrayBuffer());
   t.equal(backup.toString("latin1", 0, 15), "SQLite format 3");
 
   await t.test("backups are available compressed and as SQL", async (t) => {
@@ -65,7 +76,7 @@ t.test("the whole database can be backed up and restored", async (t) => {
 
   await t.test("a restore replaces the data on every node", async (t) => {
     await second.execute(["DELETE FROM sale WHERE id > 5", "CREATE TABLE later (a)"]);
-    t.match(await buffer(await clients.load(backup, "dump")), /rows_affected/);
+    t.match(await post(third, "/db/load", backup), { status: 200, results: [{ rows_affected: ROWS }] });
     await requireSame(t, cluster, sums);
     t.match(await second.query("SELECT * FROM later"), { results: [{ error: /no such table/ }] });
   });
