@@ -20,7 +20,10 @@ const LEVELS = [
  */
 const FOLDERS = {
   platform: { layers: [".", "async", "files", "json"], packages: ["node:*"] },
-  "core/config": { packages: ["node:net", "node:path", "js-yaml"] },
+  "core/config": {
+    folders: ["platform/codec.ts"],
+    packages: ["node:net", "node:path", "js-yaml", "valibot"],
+  },
   "core/raft": { folders: ["platform/invariant.ts"] },
   "core/log": { folders: ["core/raft/types.ts", "platform"], packages: ["node:zlib"] },
   "core/store": {
@@ -127,7 +130,7 @@ const FOLDERS = {
       ],
       ...["core/bus/bus.ts", "core/bus/broker-client.ts", "core/membership", "platform"],
     ],
-    packages: ["node:*", "modern-tar", "ws"],
+    packages: ["node:*", "modern-tar", "valibot", "ws"],
   },
   "services/update": {
     folders: [

@@ -11,6 +11,8 @@ export interface SettingKind<T> {
   readonly allowed: string;
   /** True if the flag may be given several times; `parse` then gets an array. */
   readonly isList?: true;
+  /** All valid values, if they are a few words. */
+  readonly choices?: readonly string[];
   /** Returns undefined if `found` is invalid. */
   parse(found: unknown): T | undefined;
   /** Formats a default for the help text. Needed only if the bare value would be unclear. */
@@ -56,6 +58,7 @@ export function choice<const T extends string>(words: readonly T[]): SettingKind
   return {
     placeholder: words.join("|"),
     allowed: `the value must be one of ${words.join(", ")}`,
+    choices: words,
     parse: (found) => words.find((word) => word === found),
   };
 }
@@ -154,12 +157,13 @@ export function isWebUrl(found: unknown): found is string {
 }
 
 /** A name that needs no quoting in an MQTT topic, a file name or a DNS name. */
+export const PLAIN_NAME = /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/;
+
 export const plainName: SettingKind<string> = {
   placeholder: "NAME",
   allowed:
     "the name must be 1 to 63 letters, digits, dots, dashes or underscores, and start with a letter or digit",
-  parse: (found) =>
-    typeof found === "string" && /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/.test(found) ? found : undefined,
+  parse: (found) => (typeof found === "string" && PLAIN_NAME.test(found) ? found : undefined),
 };
 
 export const listenAddress: SettingKind<HostPort> = {

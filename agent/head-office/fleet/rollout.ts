@@ -1,7 +1,9 @@
 import type { KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
+import * as v from "valibot";
+import { integer, object, type Parsed, record } from "../../core/config/schema.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
-import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
+import { isJsonObject, type JsonObject, parseJsonObject } from "../../platform/codec.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { ruleMatches } from "../../services/fleet/document/desired-state.ts";
@@ -12,27 +14,29 @@ import {
   signDocument,
 } from "../../services/fleet/document/fleet-document.ts";
 
-/** A sequence of documents, each covering more sites. All are signed in advance, so publishing them needs no key. */
-export interface Rollout {
-  readonly fleet: string;
-  /** The version that the sites have before the first step. */
-  readonly base: number;
-  /** The software that the rollout changes, by name, with the versions that it introduces. */
-  readonly software: Readonly<Record<string, readonly string[]>>;
-  readonly steps: readonly RolloutStep[];
-  /** The step that restores the document's content from before the rollout. It has a higher version than all other steps. */
-  readonly undo: RolloutStep;
-}
-
-export interface RolloutStep {
+const ROLLOUT_STEP = object({
   /** A label for the operator, such as `pilots 0007, 0421` or `10 %`. */
-  readonly label: string;
-  readonly version: number;
+  label: v.string(),
+  version: integer(1),
   /** The rule conditions that select this step's sites. Empty means all sites. */
-  readonly for: readonly JsonObject[];
+  for: v.array(record(v.string(), v.unknown())),
   /** The signed document in base64. */
-  readonly document: string;
-}
+  document: v.pipe(v.string(), v.nonEmpty()),
+});
+export type RolloutStep = Parsed<typeof ROLLOUT_STEP>;
+
+/** A sequence of documents, each covering more sites. All are signed in advance, so publishing them needs no key. */
+const ROLLOUT = object({
+  fleet: v.string(),
+  /** The version that the sites have before the first step. */
+  base: integer(0),
+  /** The software that the rollout changes, by name, with the versions that it introduces. */
+  software: record(v.string(), v.array(v.string())),
+  steps: v.pipe(v.array(ROLLOUT_STEP), v.nonEmpty()),
+  /** The step that restores the document's content from before the rollout. It has a higher version than all other steps. */
+  undo: ROLLOUT_STEP,
+});
+export type Rollout = Parsed<typeof ROLLOUT>;
 
 export interface RolloutOptions {
   /** The name of the rollout's file. */
@@ -245,13 +249,6 @@ function patchFrom(before: JsonObject, after: JsonObject, isDeep: boolean): Json
 
 /** Returns null if `text` is not a rollout file. */
 export function parseRollout(text: string): Rollout | null {
-  try {
-    const rollout: Rollout = JSON.parse(text);
-    const isWhole = [...rollout.steps, rollout.undo].every(
-      (step) => step.document && Array.isArray(step.for),
-    );
-    return isWhole && rollout.steps.length > 0 ? rollout : null;
-  } catch {
-    return null;
-  }
+  const found = parseJsonObject(text);
+  return v.is(ROLLOUT, found) ? found : null;
 }

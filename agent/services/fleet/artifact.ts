@@ -7,6 +7,8 @@ import { Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { createTarDecoder, createTarPacker, type ParsedTarEntry, type TarPackController } from "modern-tar";
+import * as v from "valibot";
+import { integer, object, type Parsed, parse, text } from "../../core/config/schema.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from "./signature.ts";
@@ -15,32 +17,6 @@ import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from 
  * An artifact is a tar file that contains exactly `manifest.json`, `manifest.sig` (one signature per line) and the files listed in the
  * manifest, in that order. A reader can therefore check the signatures before it accepts any file.
  */
-
-/** Describes an artifact's contents and target boards. The signatures cover the manifest, which covers the files through their hashes. */
-export interface Manifest {
-  /** The name of the software, such as `shop-app`. */
-  readonly name: string;
-  readonly version: string;
-  /** The installer's hooks install `packages` and `system` artifacts on each box. The agent applies a `workload` to Kubernetes. */
-  readonly kind: (typeof KINDS)[number];
-  /** Determines the order of releases that have the same name. By default it is the build time, in Unix seconds. */
-  readonly number: number;
-  /** This release can be installed only over a release whose `number` is at least this value. */
-  readonly after: number;
-  /** True if the pods must move to other boxes before the installation. */
-  readonly drain: boolean;
-  /** The supported boards, as `boardNames` lists them. Empty means any board. */
-  readonly compatible: readonly string[];
-  readonly files: readonly ArtifactFile[];
-}
-
-interface ArtifactFile {
-  /** The file name, without a directory. */
-  readonly name: string;
-  readonly bytes: number;
-  /** 64 hex digits. */
-  readonly sha256: string;
-}
 
 export const KINDS = ["packages", "workload", "system"] as const;
 const FORMAT = 1;
@@ -53,52 +29,62 @@ const FILES_MAX = 64;
 const PLAIN = /^[A-Za-z0-9][A-Za-z0-9._+~,-]{0,99}$/;
 export const SHA256 = /^[0-9a-f]{64}$/;
 
-function isPlainName(value: unknown): value is string {
-  return typeof value === "string" && PLAIN.test(value);
-}
+const PLAIN_TEXT = text("1 to 100 letters, digits or . _ + ~ , - and start with a letter or digit", PLAIN);
 
-function isCount(value: unknown): value is number {
-  return Number.isSafeInteger(value) && Number(value) >= 0;
-}
+const ARTIFACT_FILE = v.pipe(
+  object({
+    /** The file name, without a directory. */
+    name: PLAIN_TEXT,
+    bytes: integer(0),
+    sha256: text("64 hex digits", SHA256),
+  }),
+  v.check(
+    ({ name, bytes }) => name !== OBJECTS_FILE || bytes <= OBJECTS_BYTES_MAX,
+    `has a workload's objects, which must not exceed ${OBJECTS_BYTES_MAX} bytes`,
+  ),
+);
+type ArtifactFile = Parsed<typeof ARTIFACT_FILE>;
+
+/** Describes an artifact's contents and target boards. The signatures cover the manifest, which covers the files through their hashes. */
+const MANIFEST = object({
+  /** The name of the software, such as `shop-app`. */
+  name: PLAIN_TEXT,
+  version: PLAIN_TEXT,
+  /** The installer's hooks install `packages` and `system` artifacts on each box. The agent applies a `workload` to Kubernetes. */
+  kind: v.picklist(KINDS),
+  /** Determines the order of releases that have the same name. By default it is the build time, in Unix seconds. */
+  number: integer(0),
+  /** This release can be installed only over a release whose `number` is at least this value. */
+  after: integer(0),
+  /** True if the pods must move to other boxes before the installation. */
+  drain: v.boolean(),
+  /** The supported boards, as `boardNames` lists them. Empty means any board. */
+  compatible: v.array(PLAIN_TEXT),
+  files: v.pipe(
+    v.array(ARTIFACT_FILE),
+    v.check(({ length }) => length >= 1 && length <= FILES_MAX, `must list 1 to ${FILES_MAX} files`),
+    v.check(
+      (files) => new Set(files.map(({ name }) => name)).size === files.length,
+      "must not list a name twice",
+    ),
+  ),
+});
+export type Manifest = Parsed<typeof MANIFEST>;
 
 /** Throws `artifact-unusable`. */
 function parseManifest(bytes: Uint8Array): Manifest {
   const manifest = isUtf8(bytes) ? parseJsonObject(bytes) : null;
   if (manifest === null) throw unusable("the manifest is not a valid JSON object");
-  const { format, name, version, number, after, drain, compatible, files } = manifest;
+  const { format } = manifest;
   if (format !== FORMAT)
     throw unusable(
       `manifest format ${JSON.stringify(format)} is not supported (expected ${FORMAT}). Upgrade Trivet`,
     );
-  if (!isPlainName(name) || !isPlainName(version))
-    throw unusable("the name or version is missing or invalid");
-  const kind = KINDS.find((each) => each === manifest["kind"]);
-  if (kind === undefined) throw unusable(`the kind must be one of ${KINDS.join(", ")}`);
-  if (!isCount(number) || !isCount(after) || typeof drain !== "boolean")
-    throw unusable("`number` and `after` must be whole numbers, and `drain` must be true or false");
-  if (!Array.isArray(compatible) || !compatible.every(isPlainName))
-    throw unusable("the list of compatible boards is missing or invalid");
-  if (!Array.isArray(files) || files.length === 0 || files.length > FILES_MAX)
-    throw unusable(`the manifest must list 1 to ${FILES_MAX} files`);
-  const parsed = files.map(parseFile);
-  if (new Set(parsed.map((file) => file.name)).size < parsed.length)
-    throw unusable("two files have the same name");
-  return { name, version, kind, number, after, drain, compatible, files: parsed };
+  return parse(MANIFEST, manifest, (faults) => unusable(`in the manifest, ${faults}`));
 }
 
 function unusable(reason: string, cause?: unknown): TrivetError {
   return new TrivetError("artifact-unusable", `Invalid artifact: ${reason}.`, { cause });
-}
-
-function parseFile(value: unknown): ArtifactFile {
-  const { name, bytes, sha256 } = Object(value);
-  if (!isPlainName(name)) throw unusable("the manifest contains an invalid file name");
-  if (!isCount(bytes)) throw unusable(`the manifest has no valid size for ${name}`);
-  if (name === OBJECTS_FILE && bytes > OBJECTS_BYTES_MAX)
-    throw unusable(`a workload's objects must not exceed ${OBJECTS_BYTES_MAX} bytes`);
-  if (typeof sha256 !== "string" || !SHA256.test(sha256))
-    throw unusable(`the manifest has no valid SHA-256 for ${name}`);
-  return { name, bytes, sha256 };
 }
 
 /** Passes `body` through, and throws `artifact-unusable` at the end if its hash does not match the manifest. */
@@ -262,7 +248,7 @@ export async function buildArtifact(
 
 async function describeFile(path: string): Promise<ArtifactFile> {
   const name = basename(path);
-  if (!isPlainName(name))
+  if (!PLAIN.test(name))
     throw unusable(`the file name of ${path} may only contain letters, digits and . _ + ~ , -`);
   return { name, bytes: (await stat(path)).size, sha256: await hashFile(path) };
 }

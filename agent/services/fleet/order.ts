@@ -1,29 +1,27 @@
 import type { KeyObject } from "node:crypto";
-import { list, object, text } from "../../platform/codec.ts";
+import * as v from "valibot";
+import { object, type Parsed, parse } from "../../core/config/schema.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { idOfKey, openJson, signJson } from "./signature.ts";
+
+const REPLACED_KEY = object({
+  keyId: v.string(),
+  /** The names of the boxes that were stolen with this key on them. */
+  stolen: v.array(v.string()),
+});
+export type ReplacedKey = Parsed<typeof REPLACED_KEY>;
 
 /**
  * Tells a site to replace its credentials. A thief can read everything that the broker sends to the site, so the order travels on a
  * card, inside the site file that has the new credentials. The grant key signs it.
  */
-export interface Order {
+const ORDER = object({
   /** The id of the site's new key. */
-  readonly keyId: string;
+  keyId: v.string(),
   /** The site's earlier keys, oldest first. A card may be prepared after several orders, of which the site has seen only some. */
-  readonly replaced: readonly ReplacedKey[];
-}
-
-export interface ReplacedKey {
-  readonly keyId: string;
-  /** The names of the boxes that were stolen with this key on them. */
-  readonly stolen: readonly string[];
-}
-
-const ORDER = object<Order>({
-  keyId: text,
-  replaced: list(object<ReplacedKey>({ keyId: text, stolen: list(text) })),
+  replaced: v.array(REPLACED_KEY),
 });
+export type Order = Parsed<typeof ORDER>;
 
 export function signOrder(order: Order, grantKey: KeyObject): string {
   return signJson("order", order, [grantKey]).toString();
@@ -32,7 +30,7 @@ export function signOrder(order: Order, grantKey: KeyObject): string {
 /** Throws `order-untrusted` or `malformed-message`. */
 export function openOrder(signed: string, grantKey: KeyObject): Order {
   const malformed = (fault: string) => new TrivetError("malformed-message", `Invalid order: ${fault}.`);
-  return ORDER.read(openJson("order", Buffer.from(signed), [grantKey], malformed).content);
+  return parse(ORDER, openJson("order", Buffer.from(signed), [grantKey], malformed).content, malformed);
 }
 
 interface Credentials {

@@ -28,7 +28,7 @@ export async function pollChannel({
   let bytes = Buffer.alloc(0);
   for await (const chunk of await openUrl(url, 0, { access: access(), signal: scope.signal })) {
     bytes = Buffer.concat([bytes, chunk]);
-    if (bytes.length > DOCUMENT_BYTES_MAX) throw refused([`the size exceeds ${DOCUMENT_BYTES_MAX} bytes`]);
+    if (bytes.length > DOCUMENT_BYTES_MAX) throw refused(`the size exceeds ${DOCUMENT_BYTES_MAX} bytes`);
   }
   const keys = await readTrustedKeys(settings.artifactKeys, logger);
   const channel = { url, file: bytes.toString() };
@@ -42,9 +42,9 @@ export async function pollChannel({
       stored?.document.fleet === document.fleet &&
       findSigners("channel", stored.signed, stored.signatures, keys).length > 0;
     if (isBinding && !stored.signed.equals(signed) && document.version <= stored.document.version)
-      throw refused([
+      throw refused(
         `version ${document.version} is not newer than the site's version ${stored.document.version}`,
-      ]);
+      );
     return { ...state, channel };
   });
 }

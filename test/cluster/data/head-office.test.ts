@@ -66,7 +66,7 @@ t.test("a site and its head office", async (t) => {
     send: { topics: ["$rows/#", "fridge/#"], to, "kbit-per-second": KBIT_PER_SECOND },
   };
   t.match(await publish({ send: { topics: ["a/#/b"], to: "x" } }), {
-    stderr: /`send.topics` must be.*`send.to` must be/,
+    stderr: /`send.topics\[0\]` must be.*`send.to` must be/,
   });
   t.match(await publish({ settings: { "backup-to": "https://a:b@s3.example/x" } }), {
     stderr: /encrypt the value with trivet fleet seal/,

@@ -25,7 +25,10 @@ t.test("a fleet's document defines tokens for devices", async (t) => {
   t.notMatch(await readFile(join(cwd, "fleet.yaml"), "utf8"), token.split(".").at(-1));
   t.match(await fleet("token", "fridges", "--topics", "#"), { code: 2, stderr: /already has a token/ });
   t.match(await fleet("token", "boss", "--topics", "#", "--role", "admin"), { code: 2 });
-  t.match(await fleet("token", "bad", "--topics", "a/#/b"), { code: 1, stderr: /must have `topics`/ });
+  t.match(await fleet("token", "bad", "--topics", "a/#/b"), {
+    code: 1,
+    stderr: /topics\[0\]` must be an MQTT topic/,
+  });
   t.match(await fleet("publish"), { code: 0, stdout: /tokens\/fridges/ });
 
   const flags = ["--site-file", join(cwd, "secrets/0421.site"), "--device-mqtt", `127.0.0.1:${devicePort}`];

@@ -171,7 +171,7 @@ t.test("a site with default settings", async (t) => {
       await publish(pin, `update-channel: ${pin}`).catch(() => "the site may already report its failure");
       await untilStatus(/must be an http/);
       t.strictSame(await leaksOf(null), []);
-      await t.rejects(publish(pin, `backup-dir: ${pin}`), /backup-dir cannot be sealed/);
+      await t.rejects(publish(pin, `backup-dir: ${pin}`), /`settings.backup-dir` cannot be sealed/);
     },
   );
 

@@ -101,7 +101,7 @@ t.test("trivet artifact builds, signs again, and verifies", async (t) => {
   t.match(await run("verify", artifact, "--key", `${other}.pem`), /^app 3, for any board/);
   t.match(
     await run("build", artifact, file, "--name", "a b", "--version", "3"),
-    /the name or version is missing/,
+    /in the manifest, `name` must be 1 to 100 letters/,
   );
   const rsa = join(directory, "rsa.pem");
   const { publicKey: wrong } = generateKeyPairSync("rsa", { modulusLength: 2048 });

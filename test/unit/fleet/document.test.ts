@@ -67,7 +67,7 @@ t.test("openDocument() reports all problems at once", async (t) => {
     ["{]", /invalid JSON/],
     [
       `{"fleet":"shop","version":1,"tokens":{"boss":{"hash":"secret","role":"admin"}}}`,
-      /boss must have the token's `hash`.*`role` reader or writer.*must have `topics`/,
+      /`tokens.boss.hash` must be the token's hash.*`tokens.boss.role` must be reader or writer; `tokens.boss.topics` is missing: it must be a list of MQTT/,
     ],
     [`{"fleet":"shop","version":1,"signatures":[]}`, /duplicate `signatures`/],
     [
@@ -75,23 +75,26 @@ t.test("openDocument() reports all problems at once", async (t) => {
       /nesting exceeds/,
     ],
     [`{"fleet":"shop","version":1,"apps":{"till":{"__proto__":{"x":1}}}}`, /__proto__/],
-    [`{"fleet":"a/b","version":0}`, /`fleet` is not a valid name; `version` must be a positive/],
+    [
+      `{"fleet":"a/b","version":0}`,
+      /`fleet` must be 1 to 63 letters.*; `version` must be a whole number of at least 1/,
+    ],
     [
       `{"fleet":"shop","version":1,"settings":{"disk-watermark":0}}`,
-      /disk-watermark can only be set on the box/,
+      /`settings.disk-watermark` can only be set on the box/,
     ],
     [
       `{"fleet":"shop","version":1,"settings":{"log-level":"loud"}}`,
-      /invalid value "loud" for log-level: .*one of/,
+      /`settings.log-level` cannot be "loud": .*one of/,
     ],
     [`{"fleet":"shop","version":1,"labels":{"a":"b"}}`, /`labels` is only allowed in a per-site document/],
     [
       `{"fleet":"shop","version":1,"rules":[{"set":{}}]}`,
-      /each rule must have exactly two objects, `for` and `set`/,
+      /`rules\[0\].for` is missing: each rule must have exactly two objects, `for` and `set`/,
     ],
     [
       `{"fleet":"shop","version":1,"rules":[{"for":{"share":101},"set":{}}]}`,
-      /must be a number from 0 to 100/,
+      /`rules\[0\].for.share` must be a number from 0 to 100/,
     ],
     [
       `{"fleet":"shop","version":1,"rules":[{"for":{"node":"a"},"set":{"apps":{}}}]}`,
@@ -131,7 +134,23 @@ t.test("openDocument() reports all problems at once", async (t) => {
       /: the number 89014103211118510720 .* put it in quotes/,
     ],
     [`{"fleet":"shop","version":1,"apps":{"limit":1e999}}`, /1e999 .* put it in quotes/],
-    [`{"fleet":"shop","version":1,"apps":{"../x":1}}`, /invalid app name "..\/x"/],
+    [`{"fleet":"shop","version":1,"apps":{"../x":1}}`, /`apps\["..\/x"\]` has an invalid name/],
+    [`{"fleet":"shop","site":421,"version":1}`, /`site` must be a string \(numbers need quotes\)/],
+    [`{"fleet":"shop","version":"1","labels":{}}`, /`version` must be .*; `labels` is only allowed/],
+    [
+      `{"fleet":"shop","version":1,"apps":[],"settings":[]}`,
+      /`settings` must be an object; `apps` must be an object/,
+    ],
+    [`{"fleet":"shop","version":1,"software":{"constructor":7}}`, /`software.constructor` must be an object/],
+    [
+      `{"fleet":"shop","version":1,"rules":[{"for":{"prototype":7},"set":{}}]}`,
+      /`rules\[0\].for.prototype` must be a string/,
+    ],
+    [
+      `{"fleet":"shop","version":1,"rules":[{"for":{},"set":{},"unless":{}}]}`,
+      /`rules\[0\].unless` is not allowed/,
+    ],
+    [`{"fleet":"shop","version":1,"rules":[${Array(1_000).fill(1)}]}`, /`rules\[19\]` [^;]*; and 980 more.$/],
     [
       `{"fleet":"shop","version":1,"apps":{"till":"${"x".repeat(DOCUMENT_BYTES_MAX)}"}}`,
       /exceeds the limit of 65536/,
@@ -145,10 +164,24 @@ t.test("openDocument() reports all problems at once", async (t) => {
 t.test("unknown names from another release are noted, with a spelling suggestion", async (t) => {
   const body = `{"fleet":"shop","version":1,"hardware":{},"broker":{"url":"mqtt://b","ca":""},"settings":{"log-levle":"info"}}`;
   t.strictSame(openDocument(signText(body), [publicKey]).notes, [
-    'unknown field "hardware"',
-    'unknown `broker` field "ca"',
-    'unknown setting "log-levle"; did you mean "log-level"?',
+    "unknown field `hardware`",
+    "unknown field `broker.ca`",
+    'unknown field `settings.log-levle`; did you mean "log-level"?',
   ]);
+  const set = {
+    constructor: 1,
+    software: { menu: { from: "http://a", sha256: "0".repeat(64), bytes: 1, atempt: 2 } },
+  };
+  const nested = JSON.stringify({ ...SHOP, rules: [{ for: { region: "west" }, set }] });
+  t.strictSame(openDocument(signText(nested), [publicKey]).notes, [
+    "unknown field `rules[0].set.constructor`",
+    'unknown field `rules[0].set.software.menu.atempt`; did you mean "attempt"?',
+  ]);
+});
+
+t.test("openDocument() keeps every field of the signed content, in its order", async (t) => {
+  const body = `{"later":[1],"apps":{"prototype":{"constructor":1},"a":2},"version":1,"fleet":"shop"}`;
+  t.equal(JSON.stringify(openDocument(signText(body), [publicKey]).content), body);
 });
 
 t.test("desiredState() applies the fleet's rules to its base document, then the site's", async (t) => {

@@ -178,7 +178,7 @@ t.test(
       t.match(Buffer.from(document, "base64").toString(), '"upgrade-delay":"14d"', label);
     t.throws(
       () => checkDocument({ ...before, software: { a: { ...entryOf(1), from: "file:///etc/shadow" } } }),
-      /software\/a must have `from`/,
+      /`software.a.from` must be an http/,
     );
   },
 );

@@ -212,11 +212,11 @@ function assertNext(content: FleetDocument, name: DocumentName, enrolment: Enrol
   const { fleet, site, version } = content;
   const whose = site === undefined ? `the fleet ${fleet}` : `site ${site} of ${fleet}`;
   if (!isFor(content, name, enrolment))
-    throw refused([`the document is for ${whose}, but this is site ${enrolment.site} of ${enrolment.fleet}`]);
+    throw refused(`the document is for ${whose}, but this is site ${enrolment.site} of ${enrolment.fleet}`);
   if (version <= present)
-    throw refused([
+    throw refused(
       `version ${version} is not newer than the site's version ${present}. Publish the current document again with --replace`,
-    ]);
+    );
 }
 
 /** Parses the new keys, and requires a signature by one of them so that operators cannot lock themselves out. */

@@ -23,7 +23,7 @@ const SECRET_MODE = 0o640;
 /** Returns each app's JSON, not yet decrypted. Throws `document-refused` if there are too many apps or a value cannot be decrypted. */
 export function appTexts(documents: SiteDocuments, enrolment: Enrolment): ReadonlyMap<string, string> {
   const { apps } = desiredState(documents, { ...enrolment, node: null });
-  if (Object.keys(apps).length > APPS_MAX) throw refused([`this site would have more than ${APPS_MAX} apps`]);
+  if (Object.keys(apps).length > APPS_MAX) throw refused(`this site would have more than ${APPS_MAX} apps`);
   openSealedValues(apps, enrolment);
   return new Map(Object.entries(apps).map(([name, content]) => [name, formatApp(content)]));
 }

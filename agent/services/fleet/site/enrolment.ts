@@ -1,71 +1,84 @@
-import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
-import { plainName } from "../../../core/config/setting-kind.ts";
+import { createPrivateKey, X509Certificate } from "node:crypto";
+import * as v from "valibot";
+import { NAME, object, type Parsed, parse, text } from "../../../core/config/schema.ts";
 import { parseCertificates } from "../../../core/tls/server-trust.ts";
-import { isJsonObject } from "../../../platform/codec.ts";
-import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import type { BrokerAccess } from "../broker-stream.ts";
+import { parseJsonObject } from "../../../platform/codec.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { parseSigningKey, parseTrustedKey } from "../signature.ts";
 
-/** A site's identity and credentials, as created by `trivet fleet enrol`. They never expire. */
-export interface Enrolment extends BrokerAccess {
-  readonly fleet: string;
-  readonly site: string;
+const PUBLIC_KEY = converted("an Ed25519 public key in PEM format", (pem) => parseTrustedKey(pem, "The key"));
+
+/** A site's identity and credentials, as created by `trivet fleet enrol`. They never expire. See also `BrokerAccess`. */
+const ENROLMENT = object({
+  fleet: NAME,
+  site: NAME,
+  broker: converted("an MQTT URL", (url) => parseBrokerUrl(url)?.broker),
   /** The broker password. The user name is the site's id. */
-  readonly password: string | null;
+  password: v.nullish(v.string(), null),
+  authorities: v.nullish(
+    text("valid PEM certificates", (pem) => parseCertificates(pem) !== null),
+    null,
+  ),
+  certificate: v.nullish(
+    v.pipe(
+      object({ chain: v.string(), key: v.string() }),
+      v.check(
+        ({ chain, key }) =>
+          attempt(() => new X509Certificate(chain).checkPrivateKey(createPrivateKey(key))) === true,
+        "must have a client certificate and the key that matches it, both in PEM format",
+      ),
+    ),
+    null,
+  ),
+  proxy: v.nullish(
+    text("a URL", (url) => URL.canParse(url)),
+    null,
+  ),
   /** The public keys with which documents must be signed. */
-  readonly operators: readonly KeyObject[];
+  operators: v.pipe(v.array(PUBLIC_KEY), v.nonEmpty("must list at least one key")),
   /** The site's private key. It signs the site's reports and messages, and decrypts sealed values, and identifies the site in tunnels. */
-  readonly identity: KeyObject;
+  identity: converted("an Ed25519 private key in PEM format", (pem) => parseSigningKey(pem, "The key")),
   /** The public key with which grants and orders must be signed. No document can change it. Without one, the site accepts no tunnel. */
-  readonly grantKey?: KeyObject;
+  grantKey: v.exactOptional(PUBLIC_KEY),
   /** The signed `Order` to replace the site's earlier credentials with these. */
-  readonly order?: string;
+  order: v.exactOptional(v.string()),
   /** A random id that each `join` adds. A new id forces a reconnect, and `NodeFleetStatus.tried` uses it to identify that attempt. */
-  readonly joinId?: string;
-}
+  joinId: v.exactOptional(v.string()),
+});
+export type Enrolment = Parsed<typeof ENROLMENT>;
 
 /** Throws `enrolment-unusable`. */
-export function parseEnrolment(text: string): Enrolment {
-  try {
-    const found: unknown = JSON.parse(text);
-    if (!isJsonObject(found)) throw new Error("expected a JSON object");
-    const { fleet, site, broker, operators, identity, grantKey, order } = found;
-    const { password = null, authorities = null, certificate = null, proxy = null } = found;
-    if (plainName.parse(fleet) === undefined || plainName.parse(site) === undefined)
-      throw new Error("`fleet` or `site` is missing or invalid");
-    const url = parseBrokerUrl(String(broker));
-    if (url === undefined) throw new Error("`broker` is not an MQTT URL");
-    if (proxy !== null && !URL.canParse(String(proxy))) throw new Error("`proxy` is not a URL");
-    if (authorities !== null && parseCertificates(String(authorities)) === null)
-      throw new Error("`authorities` must be valid PEM certificates");
-    if (!Array.isArray(operators) || operators.length === 0)
-      throw new Error("`operators` must list at least one key");
-    return {
-      fleet: String(fleet),
-      site: String(site),
-      broker: url.broker,
-      password: password === null ? null : String(password),
-      authorities: authorities === null ? null : String(authorities),
-      certificate: certificate === null ? null : parseClientCertificate(certificate),
-      proxy: proxy === null ? null : String(proxy),
-      operators: operators.map((pem) => parseTrustedKey(String(pem), "`operators`")),
-      identity: parseSigningKey(String(identity), "`identity`"),
-      ...(grantKey !== undefined && { grantKey: parseTrustedKey(String(grantKey), "`grantKey`") }),
-      ...(typeof order === "string" && { order }),
-      ...(typeof found["joinId"] === "string" && { joinId: found["joinId"] }),
-    };
-  } catch (cause) {
-    const message = `Invalid site file (${messageOf(cause)}). Create one with \`trivet fleet enrol\`.`;
-    throw new TrivetError("enrolment-unusable", message, { cause });
-  }
+export function parseEnrolment(siteFile: string): Enrolment {
+  const found = parseJsonObject(siteFile);
+  if (found === null) throw unusable("expected a JSON object");
+  return parse(ENROLMENT, found, unusable);
 }
 
-function parseClientCertificate(found: unknown): BrokerAccess["certificate"] {
-  const { chain, key } = isJsonObject(found) ? found : {};
-  if (typeof chain !== "string" || typeof key !== "string")
-    throw new Error("`certificate` must have a `chain` and a `key`");
-  if (!new X509Certificate(chain).checkPrivateKey(createPrivateKey(key)))
-    throw new Error("the client key does not match the client certificate");
-  return { chain, key };
+function unusable(reason: string): TrivetError {
+  return new TrivetError(
+    "enrolment-unusable",
+    `Invalid site file (${reason}). Create one with \`trivet fleet enrol\`.`,
+  );
+}
+
+/** A string that is replaced by the result of `convert`. It is invalid if `convert` throws or returns undefined. */
+function converted<T>(what: string, convert: (found: string) => T | undefined) {
+  return v.pipe(
+    v.string(`must be ${what}`),
+    v.rawTransform<string, T>(({ dataset, addIssue, NEVER }) => {
+      const result = attempt(() => convert(dataset.value));
+      if (result === undefined) addIssue({ message: `must be ${what}` });
+      return result ?? NEVER;
+    }),
+  );
+}
+
+/** Returns undefined if `run` throws, which is how `node:crypto` reports malformed input. */
+function attempt<T>(run: () => T): T | undefined {
+  try {
+    return run();
+  } catch {
+    return undefined;
+  }
 }

@@ -1,8 +1,10 @@
 import { createHash, type KeyObject } from "node:crypto";
+import * as v from "valibot";
 import type { Bus } from "../../../core/bus/bus.ts";
+import { object, type Parsed } from "../../../core/config/schema.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Task } from "../../../platform/async/scope.ts";
-import { json, list, mapOf, object } from "../../../platform/codec.ts";
+import { checked, json, mapOf } from "../../../platform/codec.ts";
 import { readWithBackup, writeWithBackup } from "../../../platform/files/atomic-file.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
 import { idOfKey } from "../signature.ts";
@@ -16,15 +18,16 @@ const SIGNERS_MAX = 8;
 const [RETRY_MS, IDLE_MS, TIMEOUT_MS] = [5_000, 600_000, 5_000];
 
 /** What one key has signed. */
-interface Signed {
+const SIGNED = object({
   /** The ids of revoked grants. */
-  readonly grants: readonly string[];
+  grants: v.array(GRANT_ID),
   /** The latest time. */
-  readonly signedMs: number;
-}
+  signedMs: TIME,
+});
+type Signed = Parsed<typeof SIGNED>;
 
 /** Keyed by the signer's key id. Signers are kept apart, so that a stolen key's successor is free of its times, and has room of its own. */
-const KNOWLEDGE = json(mapOf(object<Signed>({ grants: list(GRANT_ID), signedMs: TIME })));
+const KNOWLEDGE = json(mapOf(checked<Signed>("revoked grants", (found) => v.is(SIGNED, found))));
 
 export interface RevocationsOptions extends Pick<Context, "scope" | "logger"> {
   /** The agent's data directory. */
