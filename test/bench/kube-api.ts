@@ -4,7 +4,7 @@ import { type ClientHttp2Session, connect } from "node:http2";
 import { text } from "node:stream/consumers";
 import { connect as connectTls } from "node:tls";
 import { ADMIN_KUBECONFIG } from "../../agent/privileged/kubernetes-host/host.ts";
-import { PORTS } from "../../agent/services/kubernetes/box-spec.ts";
+import { PORTS } from "../../agent/services/kubernetes/box-layout.ts";
 import type { Box, Shop } from "../system/kubernetes/shop.ts";
 
 export const DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments";

@@ -21,13 +21,8 @@ import {
   groupOf,
   KubernetesAuthority,
 } from "../../services/kubernetes/authority.ts";
-import {
-  apiServerUrls,
-  type BoxSpec,
-  IMAGES_DIRECTORY,
-  PORTS,
-  parseBoxSpec,
-} from "../../services/kubernetes/box-spec.ts";
+import { IMAGES_DIRECTORY, PORTS } from "../../services/kubernetes/box-layout.ts";
+import { apiServerUrls, type BoxSpec, parseBoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { callHost } from "../../services/kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../services/kubernetes/installation.ts";
 import { callAgent } from "../api-client.ts";

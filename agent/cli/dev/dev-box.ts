@@ -1,7 +1,7 @@
 import { existsSync } from "node:fs";
 import { CNI_DIRECTORIES } from "../../privileged/kubernetes-host/host.ts";
 import { findTool } from "../../privileged/kubernetes-host/run-tool.ts";
-import { PROGRAMS } from "../../services/kubernetes/box-spec.ts";
+import { PROGRAMS } from "../../services/kubernetes/box-layout.ts";
 
 /**
  * Simulates a Kubernetes box on this machine. The box has its own network, processes, mounts, host name and cgroups. It also has its own

@@ -13,7 +13,7 @@ import {
   setForwarding,
 } from "../../privileged/kubernetes-host/pod-network.ts";
 import { runTool } from "../../privileged/kubernetes-host/run-tool.ts";
-import { PORTS } from "../../services/kubernetes/box-spec.ts";
+import { PORTS } from "../../services/kubernetes/box-layout.ts";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "./dev-box.ts";
 import type { DevNodePlan } from "./dev-plan.ts";
 

@@ -8,7 +8,7 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
 import { count } from "../../platform/count.ts";
 import { printable } from "../../platform/text-table.ts";
-import { NODE_NAME } from "../../services/kubernetes/box-spec.ts";
+import { NODE_NAME } from "../../services/kubernetes/box-layout.ts";
 import { formatYaml } from "../fleet/document-file.ts";
 import { knownFleet, knownSite, toText } from "../fleet/fleet-file.ts";
 import { artifactKeyFlag, sitePaths } from "../fleet/secrets.ts";

@@ -8,7 +8,7 @@ import { Scope } from "../../platform/async/scope.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { systemRandom as random } from "../../platform/random.ts";
-import { PORTS, type ProgramAddon } from "../../services/kubernetes/box-spec.ts";
+import { PORTS, type ProgramAddon } from "../../services/kubernetes/box-layout.ts";
 import type { AddonsStatus } from "../../services/kubernetes/node/addons.ts";
 import { KubeClient } from "../../services/kubernetes/node/kube-client.ts";
 import { Reconciler } from "../../services/kubernetes/node/reconciler.ts";

@@ -1,7 +1,7 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { json } from "node:stream/consumers";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { PORTS } from "../../services/kubernetes/box-spec.ts";
+import { PORTS } from "../../services/kubernetes/box-layout.ts";
 import type { KubeClient, KubeObject } from "../../services/kubernetes/node/kube-client.ts";
 import type { Node } from "../../services/kubernetes/node/local-node.ts";
 import type { StartAddon } from "./addon.ts";

@@ -18,17 +18,19 @@ import {
   KubernetesAuthority,
 } from "../../services/kubernetes/authority.ts";
 import {
-  apiServerUrls,
-  type BoxSpec,
   CONTROLLERS,
   IMAGES_DIRECTORY,
   PORTS,
   PROGRAMS,
   type ProgramName,
-  parseBoxSpec,
-  parseVolumeName,
   RUN_DIRECTORY,
   VOLUMES_DIRECTORY,
+} from "../../services/kubernetes/box-layout.ts";
+import {
+  apiServerUrls,
+  type BoxSpec,
+  parseBoxSpec,
+  parseVolumeName,
 } from "../../services/kubernetes/box-spec.ts";
 import { type HostVerbs, IMPORT_MS } from "../../services/kubernetes/host-client.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";

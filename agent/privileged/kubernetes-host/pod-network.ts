@@ -1,7 +1,8 @@
 import { existsSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
-import { type BoxSpec, bridgeAddressOf, podNetworkOf } from "../../services/kubernetes/box-spec.ts";
+import { bridgeAddressOf, podNetworkOf } from "../../services/kubernetes/box-layout.ts";
+import type { BoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { runTool } from "./run-tool.ts";
 
 /**

@@ -2,13 +2,13 @@ import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
 import { type Subject, secretKeyId } from "../../services/kubernetes/authority.ts";
 import {
   apiServiceAddressOf,
-  type BoxSpec,
   bridgeAddressOf,
   PORTS,
   type ProgramName,
   podNetworkOf,
   RUN_DIRECTORY,
-} from "../../services/kubernetes/box-spec.ts";
+} from "../../services/kubernetes/box-layout.ts";
+import type { BoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
 import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
 

@@ -4,7 +4,7 @@ import { closeSync, openSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import type { Logger } from "../../platform/logger.ts";
-import type { ProgramName } from "../../services/kubernetes/box-spec.ts";
+import type { ProgramName } from "../../services/kubernetes/box-layout.ts";
 import { directoryOf } from "./programs.ts";
 import { requireTool, runTool } from "./run-tool.ts";
 

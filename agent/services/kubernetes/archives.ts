@@ -3,7 +3,7 @@ import { watch } from "node:fs";
 import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { unlessMissing } from "../../platform/files/directory.ts";
-import { IMAGES_DIRECTORY } from "./box-spec.ts";
+import { IMAGES_DIRECTORY } from "./box-layout.ts";
 
 /** A file with images, as `docker save` writes it. */
 interface Archive {

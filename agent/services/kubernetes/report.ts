@@ -1,5 +1,5 @@
 import { type Problem, problemsOf } from "../../core/membership/view/problems.ts";
-import type { ProgramName } from "./box-spec.ts";
+import type { ProgramName } from "./box-layout.ts";
 
 /** The state of Kubernetes that a box announces in its presence. */
 export interface BoxState {

@@ -14,7 +14,7 @@ import { serveMetrics, startMetrics } from "../../../agent/privileged/addons/met
 import { GROUP } from "../../../agent/privileged/addons/metrics-documents.ts";
 import { Takeovers } from "../../../agent/services/failover/lease.ts";
 import { type Mark, type RecordStore, writeRecords } from "../../../agent/services/failover/records.ts";
-import { PORTS } from "../../../agent/services/kubernetes/box-spec.ts";
+import { PORTS } from "../../../agent/services/kubernetes/box-layout.ts";
 import {
   KubeClient,
   KubeMirror,

@@ -12,7 +12,7 @@ import { PROBLEM_IDS, type Problem } from "../../../agent/core/membership/view/p
 import type { DevicesReport } from "../../../agent/services/devices/device-broker.ts";
 import type { FailoverReport } from "../../../agent/services/failover/failover.ts";
 import type { FleetStatus } from "../../../agent/services/fleet/site/fleet-service.ts";
-import { PROGRAMS } from "../../../agent/services/kubernetes/box-spec.ts";
+import { PROGRAMS } from "../../../agent/services/kubernetes/box-layout.ts";
 import type { BoxReport, KubernetesReport } from "../../../agent/services/kubernetes/report.ts";
 import type { StreamReport } from "../../../agent/services/stream-report.ts";
 import type { UpdateReport } from "../../../agent/services/update/report.ts";

@@ -10,12 +10,8 @@ import { newSuccessorId } from "../../../agent/core/membership/cluster-merge.ts"
 import { provisionalKey } from "../../../agent/core/security/keys/cluster-keys.ts";
 import { describePrograms } from "../../../agent/privileged/kubernetes-host/programs.ts";
 import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
-import {
-  type BoxSpec,
-  NODE_NAME,
-  parseBoxSpec,
-  parseVolumeName,
-} from "../../../agent/services/kubernetes/box-spec.ts";
+import { NODE_NAME } from "../../../agent/services/kubernetes/box-layout.ts";
+import { type BoxSpec, parseBoxSpec, parseVolumeName } from "../../../agent/services/kubernetes/box-spec.ts";
 import {
   buildReport,
   NOTHING_RUNS,

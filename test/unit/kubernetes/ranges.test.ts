@@ -7,7 +7,7 @@ import {
   bridgeAddressOf,
   dnsServiceAddressOf,
   podNetworkOf,
-} from "../../../agent/services/kubernetes/box-spec.ts";
+} from "../../../agent/services/kubernetes/box-layout.ts";
 import { describeIgnoredRanges, describeOverlaps } from "../../../agent/services/kubernetes/node/ranges.ts";
 import { EMPTY_ROSTER, withAuthority, withRanges } from "../../../agent/services/kubernetes/node/roster.ts";
 

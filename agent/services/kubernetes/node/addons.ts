@@ -3,7 +3,7 @@ import { readFile } from "node:fs/promises";
 import { text } from "node:stream/consumers";
 import { ADDON_NAMES } from "../../../core/config/settings.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { PORTS } from "../box-spec.ts";
+import { PORTS } from "../box-layout.ts";
 import { collectionOf, type KubeClient, KubeMirror, type KubeObject, type Manifest } from "./kube-client.ts";
 import { activePodsSelector, formatPodName, idOf, type Pod } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";

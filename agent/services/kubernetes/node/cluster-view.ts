@@ -3,7 +3,7 @@ import { count } from "../../../platform/count.ts";
 import type { MetricsText, Sample } from "../../../platform/metrics-text.ts";
 import type { Outage, Takeovers } from "../../failover/lease.ts";
 import type { PodId } from "../../failover/records.ts";
-import { CONTROLLERS, PROGRAM_ADDONS, PROGRAMS } from "../box-spec.ts";
+import { CONTROLLERS, PROGRAM_ADDONS, PROGRAMS } from "../box-layout.ts";
 import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
 import { ADDON_LABEL } from "./addons.ts";
 import type { LocalVolume } from "./local-path.ts";

@@ -4,7 +4,8 @@ import { isAddress } from "../../../core/config/setting-kind.ts";
 import { type ServedNetwork, servedNetworks } from "../../../core/discovery/served-networks.ts";
 import { addressInProc, systemFilesAt } from "../../../platform/files/system-files.ts";
 import { listArchives } from "../archives.ts";
-import { type BoxPlace, podNetworkOf, type Ranges } from "../box-spec.ts";
+import { podNetworkOf, type Ranges } from "../box-layout.ts";
+import type { BoxPlace } from "../box-spec.ts";
 
 /** glibc uses only the first three DNS servers. */
 const NAMESERVERS_MAX = 3;

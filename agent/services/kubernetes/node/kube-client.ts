@@ -8,7 +8,7 @@ import { responseTo } from "../../../platform/async/http-response.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import type { ErrorCode } from "../../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import { PORTS } from "../box-spec.ts";
+import { PORTS } from "../box-layout.ts";
 
 /** A minimal client for the box's own API server. The official Kubernetes client would be larger than the whole agent. */
 

@@ -20,14 +20,8 @@ import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
 import { groupOf, KubernetesAuthority } from "../authority.ts";
-import {
-  type BoxPlace,
-  type BoxSpec,
-  bridgeAddressOf,
-  PORTS,
-  PROGRAM_ADDONS,
-  reservedPorts,
-} from "../box-spec.ts";
+import { bridgeAddressOf, PORTS, PROGRAM_ADDONS, reservedPorts } from "../box-layout.ts";
+import type { BoxPlace, BoxSpec } from "../box-spec.ts";
 import { callHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";

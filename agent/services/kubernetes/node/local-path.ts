@@ -1,5 +1,5 @@
 import type { Bus } from "../../../core/bus/bus.ts";
-import { VOLUMES_DIRECTORY } from "../box-spec.ts";
+import { VOLUMES_DIRECTORY } from "../box-layout.ts";
 import { callHost, DEADLINE_MS } from "../host-client.ts";
 import { type KubeClient, KubeMirror, type KubeObject } from "./kube-client.ts";
 import type { LoopContext } from "./reconciler.ts";

@@ -4,15 +4,8 @@ import type { ObjectsService } from "../../../core/replica/objects-service.ts";
 import type { Takeovers } from "../../failover/lease.ts";
 import { writeRecords } from "../../failover/records.ts";
 import { CLUSTER_ROLES, groupOf } from "../authority.ts";
-import {
-  type AuthorityCertificates,
-  type BoxPlace,
-  type BoxSpec,
-  bridgeAddressOf,
-  dnsServiceAddressOf,
-  PORTS,
-  type Ranges,
-} from "../box-spec.ts";
+import { bridgeAddressOf, dnsServiceAddressOf, PORTS, type Ranges } from "../box-layout.ts";
+import type { AuthorityCertificates, BoxPlace, BoxSpec } from "../box-spec.ts";
 import { applyAddon } from "./addons.ts";
 import { withdrawOffers } from "./image-share.ts";
 import { collectionOf, type Manifest } from "./kube-client.ts";

@@ -6,13 +6,8 @@ import type { ClusterKeys } from "../../../core/security/keys/cluster-keys.ts";
 import { provisionalKey } from "../../../core/security/keys/cluster-keys.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { deriveSecret, KubernetesAuthority } from "../authority.ts";
-import {
-  type AuthorityCertificates,
-  type BoxPlace,
-  bridgeAddressOf,
-  type Ranges,
-  SUBNET_MAX,
-} from "../box-spec.ts";
+import { bridgeAddressOf, type Ranges, SUBNET_MAX } from "../box-layout.ts";
+import type { AuthorityCertificates, BoxPlace } from "../box-spec.ts";
 
 /**
  * The boxes that run Kubernetes and their certificate authority, stored as one JSON object in Trivet's replicated store. Each box writes
