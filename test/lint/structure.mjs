@@ -113,7 +113,7 @@ const FOLDERS = {
       ...["core/tls", "core/security/keys", "services/failover"],
       ...["core/membership", "core/replica", "core/bus", "platform"],
     ],
-    packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs"],
+    packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs", "valibot"],
   },
   "services/fleet": {
     layers: [".", "document", "tunnel", "broker-stream.ts", "site"],

@@ -1,27 +1,10 @@
 import { isIPv4 } from "node:net";
+import * as v from "valibot";
 import { isOverlapping, isPodRange, isServiceRange } from "../../core/config/address-range.ts";
+import { integer, object, type Parsed, parse, text } from "../../core/config/schema.ts";
 import { isAddress, isHostEntry, isHostName } from "../../core/config/setting-kind.ts";
-import {
-  bool,
-  type Codec,
-  checked,
-  list,
-  literal,
-  nullable,
-  object,
-  text,
-  uint,
-  where,
-} from "../../platform/codec.ts";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import {
-  NODE_NAME,
-  PORTS,
-  PROGRAM_ADDONS,
-  type ProgramAddon,
-  type Ranges,
-  SUBNET_MAX,
-} from "./box-layout.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { NODE_NAME, PORTS, PROGRAM_ADDONS, SUBNET_MAX } from "./box-layout.ts";
 
 /**
  * Kubernetes on a box has two halves. The unprivileged agent (`node/`) decides what should run. A root program (`host/`) applies that, and
@@ -30,54 +13,77 @@ import {
  * The agent sends plain facts, never a flag, a command or a file. The root program checks each fact and writes the configuration itself.
  */
 
-/** A box's name and addresses. */
-export interface BoxPlace {
-  /** The name of the box's Kubernetes Node. */
-  readonly name: string;
-  /** IPv4. */
-  readonly address: string;
-  /** The third byte of the box's pod addresses, from 1 to `SUBNET_MAX`. */
-  readonly subnet: number;
-}
+const ADDRESS = text("an IPv4 address", isIPv4);
+const KEY = text("64 hex digits", /^[0-9a-f]{64}$/);
+const CERTIFICATE = text(
+  "a certificate in PEM format",
+  /^-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----\n$/,
+);
+const ENDPOINT = text(
+  "an http://, https:// or unix:// URL",
+  /^(?:https?:\/\/[\w.:[\]-]+|unix:\/\/\/[\w./-]+)$/,
+);
 
-/** The public part of the certificate authority, the same on all boxes. PEM. */
-export interface AuthorityCertificates {
-  readonly root: string;
-  readonly frontProxy: string;
+/** A box's name and addresses. */
+const BOX_PLACE = object({
+  /** The name of the box's Kubernetes Node. */
+  name: text("one label of a DNS name, in lower case", NODE_NAME),
+  address: ADDRESS,
+  /** The third byte of the box's pod addresses. */
+  subnet: integer(1, SUBNET_MAX),
+});
+export type BoxPlace = Parsed<typeof BOX_PLACE>;
+
+/** The public part of the certificate authority, the same on all boxes. */
+const AUTHORITY_CERTIFICATES = object({
+  root: CERTIFICATE,
+  frontProxy: CERTIFICATE,
   /** One certificate per CA rotation, in which the old CA signs the new one. Newest first. */
-  readonly crossSigned: readonly string[];
-}
+  crossSigned: shortList(CERTIFICATE),
+});
+export type AuthorityCertificates = Parsed<typeof AUTHORITY_CERTIFICATES>;
 
 /** The desired state of Kubernetes on one box. */
-export interface BoxSpec extends BoxPlace {
-  /** A new cluster id means a different datastore, so changing it restarts the API server and its clients. */
-  readonly clusterId: string;
-  readonly ranges: Ranges;
-  /** The secret from which `KubernetesAuthority` derives its keys, as 64 hex digits. */
-  readonly secret: string;
-  readonly certificates: AuthorityCertificates;
-  /** The keys for Secrets, each as 64 hex digits. The first one encrypts. */
-  readonly secretKeys: readonly string[];
-  readonly hasAuditLog: boolean;
+const BOX_SPEC = object({
+  ...BOX_PLACE.entries,
+  /** A new id means a different datastore, so changing it restarts the API server and its clients. Each recovery makes the id longer. */
+  clusterId: text("at least 32 hex digits", /^[0-9a-f]{32,}$/),
+  ranges: v.pipe(
+    object({
+      pods: text("a private range with the prefix /16", isPodRange),
+      services: text("a private range with a prefix from /12 to /24", isServiceRange),
+    }),
+    v.check(
+      ({ pods, services }) =>
+        !(isPodRange(pods) && isServiceRange(services) && isOverlapping(pods, services)),
+      "must not overlap",
+    ),
+  ),
+  /** The secret from which `KubernetesAuthority` derives its keys. */
+  secret: KEY,
+  certificates: AUTHORITY_CERTIFICATES,
+  /** The keys for Secrets. The first one encrypts. */
+  secretKeys: shortList(KEY),
+  hasAuditLog: v.boolean(),
   /** The API server's `--etcd-servers`. */
-  readonly datastore: readonly string[];
-  /** The IP addresses of the network's DNS servers. There may be none. */
-  readonly nameservers: readonly string[];
-  /** Extra DNS entries for pods, as `NAME=ADDRESS`. */
-  readonly hosts: readonly string[];
+  datastore: shortList(ENDPOINT),
+  /** The network's DNS servers. There may be none. */
+  nameservers: shortList(text("an IP address", isAddress)),
+  /** Extra DNS entries for pods. */
+  hosts: shortList(text("NAME=ADDRESS", isHostEntry)),
   /** Extra names for the API server's certificate. */
-  readonly apiNames: readonly string[];
-  readonly addons: readonly ProgramAddon[];
+  apiNames: shortList(text("a DNS name or an IPv4 address", isHostName)),
+  addons: shortList(v.picklist(PROGRAM_ADDONS)),
   /** True once the API server has been ready. Its clients start only then, or they would back off. They keep running if it turns false. */
-  readonly hasApiServed: boolean;
-  readonly runsControllers: boolean;
-  /** IPv4; null if there is none. */
-  readonly siteAddress: string | null;
+  hasApiServed: v.boolean(),
+  runsControllers: v.boolean(),
+  siteAddress: v.nullable(ADDRESS),
   /** The TCP ports that no pod or Service may take over; see `reservedPorts`. */
-  readonly reservedPorts: readonly number[];
+  reservedPorts: shortList(integer(1, 65_535)),
   /** The other boxes on this box's network. Each gets a route. */
-  readonly others: readonly BoxPlace[];
-}
+  others: shortList(BOX_PLACE),
+});
+export type BoxSpec = Parsed<typeof BOX_SPEC>;
 
 /** Returns the API server URLs by box name. This box comes first, and all IP addresses come before the multicast DNS names. */
 export function apiServerUrls(spec: BoxSpec): ReadonlyMap<string, string> {
@@ -88,69 +94,17 @@ export function apiServerUrls(spec: BoxSpec): ReadonlyMap<string, string> {
   ]);
 }
 
-const CERTIFICATE = /^-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----\n$/;
-const ENDPOINT = /^(?:https?:\/\/[\w.:[\]-]+|unix:\/\/\/[\w./-]+)$/;
-
-const PLACE = {
-  name: matching("name", NODE_NAME),
-  address: matching("address", { test: isIPv4 }),
-  subnet: checked<number>(
-    "a valid subnet",
-    (n) => Number.isInteger(n) && Number(n) >= 1 && Number(n) <= SUBNET_MAX,
-  ),
-};
-
-const BOX_SPEC = object<BoxSpec>({
-  ...PLACE,
-  // The id gets longer with each `trivet recover`.
-  clusterId: matching("clusterId", /^[0-9a-f]{32,}$/),
-  ranges: where(
-    object({
-      pods: matching("pod range", { test: isPodRange }),
-      services: matching("Service range", { test: isServiceRange }),
-    }),
-    "ranges that do not overlap",
-    ({ pods, services }) => !isOverlapping(pods, services),
-  ),
-  secret: matching("secret", /^[0-9a-f]{64}$/),
-  certificates: object({
-    root: matching("root", CERTIFICATE),
-    frontProxy: matching("frontProxy", CERTIFICATE),
-    crossSigned: shortList(matching("crossSigned", CERTIFICATE)),
-  }),
-  secretKeys: shortList(matching("secretKey", /^[0-9a-f]{64}$/)),
-  hasAuditLog: bool,
-  datastore: shortList(matching("datastore", ENDPOINT)),
-  nameservers: shortList(matching("nameserver", { test: isAddress })),
-  hosts: shortList(matching("host", { test: isHostEntry })),
-  apiNames: shortList(matching("apiName", { test: isHostName })),
-  addons: shortList(literal(PROGRAM_ADDONS)),
-  hasApiServed: bool,
-  runsControllers: bool,
-  siteAddress: nullable(matching("siteAddress", { test: isIPv4 })),
-  reservedPorts: shortList(where(uint, "a valid port", (port) => port > 0 && port < 65_536)),
-  others: shortList(object(PLACE)),
-});
-
-/** These parsers throw `bad-request`. A volume name is `pvc-` followed by the UID of its claim. */
+/** These parsers throw `bad-request`. */
 export const parseBoxSpec = parser(BOX_SPEC);
-export const parseVolumeName = parser(matching("volume", /^pvc-[0-9a-f-]{36}$/));
-export const parseExportRequest = parser(object({ name: text, omitted: list(text) }));
+export const parseVolumeName = parser(text("pvc- followed by the UID of a claim", /^pvc-[0-9a-f-]{36}$/));
+export const parseExportRequest = parser(object({ name: v.string(), omitted: v.array(v.string()) }));
 
-function matching(field: string, form: Pick<RegExp, "test">): Codec<string> {
-  return checked(`a valid ${field}`, (value) => typeof value === "string" && form.test(value));
+function shortList<Item extends v.GenericSchema>(item: Item) {
+  return v.pipe(v.array(item), v.maxLength(SUBNET_MAX, `must have at most ${SUBNET_MAX} items`));
 }
 
-function shortList<T>(item: Codec<T>): Codec<readonly T[]> {
-  return where(list(item), `at most ${SUBNET_MAX} items`, ({ length }) => length <= SUBNET_MAX);
-}
-
-function parser<T>(codec: Codec<T>): (value: unknown) => T {
-  return (value) => {
-    try {
-      return codec.read(value);
-    } catch (cause) {
-      throw new TrivetError("bad-request", `${messageOf(cause)} Nothing was changed.`, { cause });
-    }
-  };
+function parser<Schema extends v.GenericSchema>(schema: Schema): (value: unknown) => Parsed<Schema> {
+  const refuse = (faults: string) =>
+    new TrivetError("bad-request", `Invalid request: ${faults}. Nothing was changed.`);
+  return (value) => parse(schema, value, refuse);
 }
