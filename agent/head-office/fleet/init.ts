@@ -10,6 +10,7 @@ import { formatUrl } from "../../platform/listen.ts";
 import { withoutBrackets } from "../../platform/text.ts";
 import { formatKeyLine } from "../../services/fleet/signature.ts";
 import { DOCUMENT_FILE, formatYaml } from "./document-file.ts";
+import { SCHEMA_COMMENT, SCHEMA_FILE, writeEditorSchema } from "./editor-schema.ts";
 import { FLEET_FILE, type Fleet, writeFleet } from "./fleet-file.ts";
 import { issueGrant } from "./grants.ts";
 import {
@@ -76,7 +77,7 @@ export async function init(args: ParsedArguments): Promise<void> {
       `This directory already has ${taken}, but no ${FLEET_FILE}. Use another directory, or remove ${taken} if an interrupted run has left that behind`,
     );
   // An operator may have written the document first.
-  const created = existsSync(DOCUMENT_FILE) ? directories : [...directories, DOCUMENT_FILE];
+  const created = [...directories, ...[DOCUMENT_FILE, SCHEMA_FILE].filter((path) => !existsSync(path))];
   try {
     for (const directory of directories) await makePrivateDirectory(directory);
     const operators = [publicPem(await makeKey(FLEET_KEY.defaultPath))];
@@ -84,6 +85,7 @@ export async function init(args: ParsedArguments): Promise<void> {
     const collector = formatKeyLine(await makeKey(COLLECTOR_KEY.defaultPath));
     const servers = hasServer ? await writeServer(name, where, await makeLogins()) : where;
     if (created.includes(DOCUMENT_FILE)) await replaceFileAt(DOCUMENT_FILE, firstDocument(name, collector));
+    await writeEditorSchema();
     const keys = { key: await makeKey(OWN_KEY), grantKey: await makeKey(GRANT_KEY.defaultPath) };
     const person = plainName.parse(process.env["USER"] ?? process.env["USERNAME"]) ?? "owner";
     const terms = { name: person, role: "admin", sites: null, lifeMs: FIRST_GRANT_MS } as const;
@@ -138,7 +140,8 @@ async function makeLogins(): Promise<ReadonlyMap<string, string>> {
 }
 
 function firstDocument(fleet: string, collectorKey: string): string {
-  return `# The configuration of all sites. After a change, run: trivet fleet publish
+  return `${SCHEMA_COMMENT}
+# The configuration of all sites. After a change, run: trivet fleet publish
 ${formatYaml({ fleet })}
 # Changes to the tables that you list in \`capture\` go to head office, where \`trivet fleet collect\` receives them.
 # settings: { capture: [sale] }

@@ -12,6 +12,7 @@ import { desiredBroker } from "../../services/fleet/document/desired-state.ts";
 import { type FleetDocument, sealValue, signDocument } from "../../services/fleet/document/fleet-document.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import { DOCUMENT_FILE, formatYaml, parseDocument, recordVersion, UNPUBLISHED } from "./document-file.ts";
+import { refreshEditorSchema } from "./editor-schema.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
 import { publishRevocations } from "./grants.ts";
@@ -55,6 +56,7 @@ export async function plan(args: ParsedArguments): Promise<void> {
 /** Publishes the document in a file. Resolves with exit code 3 if a site has already refused the new document or failed to apply it. */
 export async function publish(args: ParsedArguments): Promise<number> {
   const path = args.operand || DOCUMENT_FILE;
+  await refreshEditorSchema();
   return withBroker(args, async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker);
     const signers = readSigners(args, fleet, wanted);

@@ -5,6 +5,8 @@ import { appendFile, mkdir, readdir, readFile, rename, stat, writeFile } from "n
 import { get } from "node:https";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import { Ajv } from "ajv";
+import { load } from "js-yaml";
 import { connectAsync } from "mqtt";
 import { type Test, t } from "tap";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
@@ -75,6 +77,18 @@ t.test("init refuses bad input, and leaves nothing behind", async (t) => {
   t.match(await fleet("init", "shop", "--broker", "mqtts://mqtt.example"), { code: 0 });
   t.equal(await readFile(path("fleet.yaml"), "utf8"), "fleet: shop # mine\n");
   await assertRefused([["init other --broker mqtts://mqtt.example", /already has fleet.json/]]);
+});
+
+t.test("fleet.yaml names a JSON Schema that it satisfies, and publishing keeps that current", async (t) => {
+  const { fleet, path, read } = desk(t.testdir());
+  t.match(await fleet("init", "shop", "--broker", "mqtt://127.0.0.1:1"), { code: 0 });
+  const document = await read("fleet.yaml");
+  const [, file = ""] = /^# yaml-language-server: \$schema=(.+)\n/.exec(document) ?? [];
+  const schema = await read(file);
+  t.ok(new Ajv().validate(JSON.parse(schema), load(document)));
+  await writeFile(path(file), "{}");
+  await fleet("publish");
+  t.equal(await read(file), schema);
 });
 
 t.test("server/ can be copied to the internet", async (t) => {
@@ -158,7 +172,10 @@ t.test(
       t.strictSame({ code, stdout }, { code: 0, stdout: "All sites are updated.\n" }, stderr);
       t.notMatch(stderr, "Retrying", "status does not disconnect the rollout");
       t.match(await fleet("plan"), { code: 0, stdout: "0 of 1 site affected" });
-      t.match(await read("fleet.yaml"), /^# The configuration.*currency: EUR.*software:/s);
+      t.match(
+        await read("fleet.yaml"),
+        /^# yaml-language-server.*\n# The configuration.*currency: EUR.*software:/s,
+      );
     });
 
     await t.test(
