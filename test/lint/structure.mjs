@@ -72,16 +72,7 @@ const FOLDERS = {
       ...["core/security/access-tokens.ts", "core/security/keys/operator-token.ts"],
       ...["core/config/duration.ts", "core/tls", "core/replica", "core/membership", "platform"],
     ],
-    packages: [
-      "node:buffer",
-      "node:crypto",
-      "node:events",
-      "node:http",
-      "node:net",
-      "node:stream",
-      "node:tls",
-      "node:zlib",
-    ],
+    packages: ["node:buffer", "node:crypto", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
   },
   "core/startup": { folders: ["*"], packages: ["node:*"] },
   "services/etcd": {
@@ -205,7 +196,6 @@ const OWN_LIFETIME =
   /^ {2}(?:readonly )?(?:#\w+: .*\bTimer\b|#(?:isStopped|stopping|stop[A-Z]\w*)\b(?!\()|#closing = |(?:async )?stop\(\).*\{$)/m;
 /** These files and folders do without a `Scope`, for the reason given. */
 const WITHOUT_SCOPE = {
-  "core/api/http/fast-path.ts": "its timer belongs to one connection",
   "core/api/routes/watch-handler.ts": "ending the watches is the first step of the server's cleanup",
   "core/bus/broker/client-limiter.ts": "its timer belongs to one connection",
   "services/kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",

@@ -17,13 +17,6 @@ import type { WatchHandler } from "./routes/watch-handler.ts";
 
 const TEXT_HEADERS = { ...JSON_HEADERS, "content-type": "text/plain; charset=utf-8" } as const;
 
-const HOT = /^\/(?:db\/(?:execute|query|request)(?:\?|$)|objects(?:\/[^/?]+){3}(?:\?(?!.*(?:watch|%))|$))/;
-
-/** True for the URLs that use the HTTP fast path: SQL requests, and requests for a single object that are not watches. */
-export function isHotRoute(url: string): boolean {
-  return HOT.test(url);
-}
-
 /** True for the upload routes, which are exempt from the usual limits on body size and request time. */
 export function takesLongBody({ url = "" }: IncomingMessage): boolean {
   return /^\/(?:db\/load|db\/add|boot)(?:$|\?)/.test(url);

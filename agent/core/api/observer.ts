@@ -1,3 +1,4 @@
+import type { IncomingMessage, ServerResponse } from "node:http";
 import { gunzipSync } from "node:zlib";
 import type { Context } from "../../platform/async/context.ts";
 import type { Scope } from "../../platform/async/scope.ts";
@@ -9,7 +10,7 @@ import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeSummary } from "../membership/view/node-summaries.ts";
 import type { Services } from "../membership/view/service.ts";
 import type { SqlService } from "../replica/sql-service.ts";
-import type { ApiRequest, Incoming, Outgoing } from "./http/api-request.ts";
+import type { ApiRequest } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, jsonText } from "./http/api-response.ts";
 import type { Router } from "./http/router.ts";
 import type { AgentFigures, SqlTimes } from "./routes/agent-metrics.ts";
@@ -81,7 +82,7 @@ export class Observer {
   observe(
     router: Router,
     held: Pick<RouteContext, "budget" | "unsent">,
-  ): (incoming: Incoming, outgoing: Outgoing) => void {
+  ): (incoming: IncomingMessage, outgoing: ServerResponse) => void {
     router.route("/metrics", { GET: "monitor" }, async () => {
       return { status: 200, headers: METRICS_HEADERS, body: await this.#metrics(held) };
     });

@@ -1,5 +1,5 @@
 import type { KeyObject } from "node:crypto";
-import { createServer, ServerResponse } from "node:http";
+import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import type { Scope } from "../../platform/async/scope.ts";
 import { Budget } from "../../platform/budget.ts";
@@ -7,8 +7,8 @@ import { formatUrl, type ListenAddress, ListenerGroup, listenOn } from "../../pl
 import { fitToMemory } from "../../platform/memory-limit.ts";
 import type { Role } from "../security/access-tokens.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
-import { createRouter, isHotRoute, type RouterOptions, takesLongBody } from "./create-router.ts";
-import type { Caller, Incoming, Outgoing } from "./http/api-request.ts";
+import { createRouter, type RouterOptions, takesLongBody } from "./create-router.ts";
+import type { Caller } from "./http/api-request.ts";
 import { Authorizer, createRequestGuard } from "./http/authorizer.ts";
 import {
   ConnectionLimiter,
@@ -18,7 +18,6 @@ import {
   runInOrder,
 } from "./http/connections.ts";
 import { acceptTunnel, listenerKind, openNetwork, openSocket } from "./http/extra-listeners.ts";
-import { HttpFastPath } from "./http/fast-path.ts";
 import { handleRequest } from "./http/handle-request.ts";
 import { type Handler, refuseExpectation } from "./http/router.ts";
 import { READING_PACE, type ReadingPace, UnsentResponses } from "./http/unsent-responses.ts";
@@ -83,8 +82,6 @@ interface ApiServerOptions extends Omit<RouteContext, "budget" | "unsent" | "pac
   readonly scope: Scope;
   readonly timeouts?: ApiTimeouts;
   readonly pace?: ReadingPace;
-  /** Selects the URLs that may use the HTTP fast path. */
-  readonly isHot?: ((url: string) => boolean) | undefined;
 }
 
 /**
@@ -93,7 +90,7 @@ interface ApiServerOptions extends Omit<RouteContext, "budget" | "unsent" | "pac
  */
 export async function startApiServer(options: ApiServerOptions): Promise<ApiServer> {
   const { listen, status, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;
-  const { scope, access = null, loopbackRole = "writer", identity = null, isHot = isHotRoute } = options;
+  const { scope, access = null, loopbackRole = "writer", identity = null } = options;
   const budget = new Budget({ requestsMax: REQUESTS_MAX, bytesMax: BODY_BYTES_TOTAL_MAX });
   const unsent = new UnsentResponses();
   // Turn off Node's check of the Host header, because its error response has no `code`. `parseHost` does the check instead.
@@ -109,7 +106,6 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
     network: newLimiter(),
     tunnel: newLimiter(),
   };
-  const fastPath = new HttpFastPath({ server, isHot, onRequest: (...request) => handle(...request), clock });
   server.on("connection", (socket) => limiters[listenerKind(socket)].accept(socket));
   const port = await listenOn(server, listen, "--http");
   const api = { ...options, budget, unsent, pace };
@@ -122,7 +118,7 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   const clusterId = (): string | null => status().cluster.id;
   const shared = { guard, origins, authorizer, clusterId, logger, unsent, clock, pace };
   const route: Handler = (request) => router.dispatch(request);
-  const handle = (incoming: Incoming, outgoing: Outgoing, dispatch = route): void => {
+  const handle = (incoming: IncomingMessage, outgoing: ServerResponse, dispatch = route): void => {
     unsent.track(outgoing);
     const { socket } = incoming;
     outgoing.on("close", () => limiters[listenerKind(socket)].markUsed(socket));
@@ -148,7 +144,7 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
   });
   server.on("clientError", (error: NodeJS.ErrnoException, socket) => {
     const running = unsent.responseOn(socket);
-    const isLong = running instanceof ServerResponse && takesLongBody(running.req);
+    const isLong = running !== undefined && takesLongBody(running.req);
     if (error.code === "ERR_HTTP_REQUEST_TIMEOUT" && isLong) return;
     refuseMalformed(error, socket, running);
   });
@@ -159,11 +155,7 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
     // `server.close` closes idle connections (since Node 19). Busy ones must be closed after their current response.
     for (const outgoing of unsent.running)
       if (!outgoing.headersSent) outgoing.setHeader("connection", "close");
-    const timer = clock.setTimer(CLOSE_DEADLINE_MS, () => {
-      server.closeAllConnections();
-      fastPath.close("all");
-    });
-    fastPath.close("idle");
+    const timer = clock.setTimer(CLOSE_DEADLINE_MS, () => server.closeAllConnections());
     await Promise.all([
       new Promise((resolve) => server.close(resolve)),
       listeners.group.close(clock, CLOSE_DEADLINE_MS),

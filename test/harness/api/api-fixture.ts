@@ -37,13 +37,6 @@ export interface Started {
   close(): Promise<void>;
 }
 
-let isHot: (() => false) | undefined;
-
-/** From now on, the APIs that `start` creates parse every request with `node:http`. */
-export function closeFastPath(): void {
-  isHot = () => false;
-}
-
 /** Starts an API on a free port, backed by a real database unless the test supplies its own services. */
 export async function start(
   t: Test,
@@ -92,7 +85,6 @@ export async function start(
     status: options.status ?? sampleStatus,
     score: sampleScore,
     limits: LIMITS,
-    isHot,
     logger: createLineLogger({ level: () => "info", journal: false, write: (line) => log.push(line) }),
     clock: options.clock ?? systemClock,
     ...(observer ? { observer } : {}),

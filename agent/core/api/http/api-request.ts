@@ -1,45 +1,16 @@
-import type { IncomingHttpHeaders, IncomingMessage, OutgoingHttpHeaders } from "node:http";
-import type { Socket } from "node:net";
+import type { IncomingMessage, ServerResponse } from "node:http";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Role } from "../../security/access-tokens.ts";
 import type { QueryString } from "./query-string.ts";
 
 export interface ApiRequest {
-  readonly incoming: Incoming;
-  readonly outgoing: Outgoing;
+  readonly incoming: IncomingMessage;
+  readonly outgoing: ServerResponse;
   readonly target: RequestTarget;
   readonly parameters: QueryString;
   readonly listener: ListenerKind;
   /** Throws unless the caller has the `needed` role. The router checks the route's role, and a handler may require a higher one. */
   readonly admit: (needed: Role) => void;
-}
-
-export type Incoming = IncomingMessage | FastRequest;
-
-/** A complete request from the HTTP fast path. It has exactly one Host header. */
-export interface FastRequest {
-  readonly method: string;
-  readonly url: string;
-  readonly headers: IncomingHttpHeaders;
-  readonly socket: Socket;
-  readonly body: Uint8Array;
-}
-
-/** The subset of `ServerResponse` that the API uses. The HTTP fast path has a lighter implementation. */
-export interface Outgoing {
-  readonly socket: Socket | null;
-  readonly statusCode: number;
-  readonly headersSent: boolean;
-  readonly destroyed: boolean;
-  readonly writableLength: number;
-  setHeader(name: "connection", value: "close"): void;
-  writeHead(status: number, headers: OutgoingHttpHeaders): void;
-  write(piece: Uint8Array): boolean;
-  end(piece?: string | Uint8Array): void;
-  destroy(): void;
-  /** "close" fires once, when the response has been sent or the client has disconnected. */
-  on(event: "close" | "drain" | "finish", listener: () => void): this;
-  off(event: "close" | "drain", listener: () => void): this;
 }
 
 /** The listener that accepted a request: TCP on the loopback interface, the Unix socket, TLS on the network, or a tunnel. */
@@ -62,12 +33,10 @@ const HOST = /^(?:\[[\da-f:.]+\]|[^\s[\]:/?#@\\]*)(?::\d*)?$/i;
  * `bad-request` if the host is invalid, appears more than once, or is missing from an HTTP/1.1 request.
  */
 export function parseHost({ incoming, target }: ApiRequest): string | undefined {
-  if (!("body" in incoming)) {
-    const { host = [] } = incoming.headersDistinct;
-    if (host.length > 1) throw new TrivetError("bad-request", "The request has more than one Host header.");
-    if (host.length === 0 && incoming.httpVersion !== "1.0")
-      throw new TrivetError("bad-request", "Missing Host header, which HTTP/1.1 requires.");
-  }
+  const { host = [] } = incoming.headersDistinct;
+  if (host.length > 1) throw new TrivetError("bad-request", "The request has more than one Host header.");
+  if (host.length === 0 && incoming.httpVersion !== "1.0")
+    throw new TrivetError("bad-request", "Missing Host header, which HTTP/1.1 requires.");
   const named = target.authority ?? incoming.headers.host;
   if (named !== undefined && !HOST.test(named)) {
     throw new TrivetError("bad-request", `Invalid host name ${JSON.stringify(named)}.`);
@@ -141,7 +110,7 @@ function badTarget(reason: string): TrivetError {
  * `claim`. The rest of a rejected body stays in the socket for `discardRest`.
  */
 export async function readBody(
-  incoming: Incoming,
+  incoming: IncomingMessage,
   bytesMax: number,
   claim: (bytes: number) => void = () => undefined,
 ): Promise<Uint8Array> {
@@ -151,10 +120,6 @@ export async function readBody(
     throw new TrivetError("unsupported-encoding", message);
   }
   if (Number(incoming.headers["content-length"] ?? 0) > bytesMax) throw tooLarge(bytesMax);
-  if ("body" in incoming) {
-    claim(incoming.body.length);
-    return incoming.body;
-  }
 
   return new Promise((resolve, reject) => {
     const chunks: Uint8Array[] = [];

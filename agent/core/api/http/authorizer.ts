@@ -1,5 +1,5 @@
 import type { KeyObject } from "node:crypto";
-import type { IncomingHttpHeaders } from "node:http";
+import type { IncomingHttpHeaders, IncomingMessage, ServerResponse } from "node:http";
 import type { Context } from "../../../platform/async/context.ts";
 import { claimedUser, REJECTED_LOGIN } from "../../../platform/logger.ts";
 import { RateLimiter } from "../../../platform/rate-limiter.ts";
@@ -13,7 +13,7 @@ import {
   type Role,
 } from "../../security/access-tokens.ts";
 import { isOperatorToken } from "../../security/keys/operator-token.ts";
-import type { ApiRequest, Caller, Incoming, ListenerKind, Outgoing } from "./api-request.ts";
+import type { ApiRequest, Caller, ListenerKind } from "./api-request.ts";
 import { tunnelCaller } from "./extra-listeners.ts";
 
 interface AuthorizerOptions extends Pick<Context, "clock" | "logger"> {
@@ -44,7 +44,7 @@ export class Authorizer {
   readonly #audited = new WeakMap<ApiRequest, Caller>();
   #warnedMs = Number.NEGATIVE_INFINITY;
   /** Requests in progress that were authorized by an access token, with the role that each requires. */
-  readonly #admitted = new Map<Outgoing, { readonly token: string; readonly needed: Role }>();
+  readonly #admitted = new Map<ServerResponse, { readonly token: string; readonly needed: Role }>();
 
   constructor(options: AuthorizerOptions) {
     this.#options = options;
@@ -118,7 +118,7 @@ export class Authorizer {
     });
   }
 
-  #isOperator(token: string, { socket, method = "", url: path = "" }: Incoming): boolean {
+  #isOperator(token: string, { socket, method = "", url: path = "" }: IncomingMessage): boolean {
     const { identity, clock } = this.#options;
     const now = { wallMs: clock.wallMs(), upMs: clock.nowMs() - this.#startedMs };
     const request = { port: socket.localPort ?? 0, method, path };

@@ -1,7 +1,6 @@
-import { type IncomingMessage, ServerResponse, STATUS_CODES } from "node:http";
+import { type IncomingMessage, type ServerResponse, STATUS_CODES } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
-import type { Outgoing } from "./api-request.ts";
 import { describeError, type ErrorResponse } from "./api-response.ts";
 
 /**
@@ -45,12 +44,16 @@ export const HEADER_BYTES_MAX = 16 * 1024;
  * Ends a connection after a parser error: invalid HTTP, a timeout or oversized headers. `running` is the response in progress on the
  * connection, if any. An error response is sent only if the client cannot mistake it for `running` or for a part of `running`.
  */
-export function refuseMalformed(error: NodeJS.ErrnoException, socket: Duplex, running?: Outgoing): void {
+export function refuseMalformed(
+  error: NodeJS.ErrnoException,
+  socket: Duplex,
+  running?: ServerResponse,
+): void {
   if (error.code === "ECONNRESET" || !socket.writable || running?.headersSent) {
     socket.destroy();
     return;
   }
-  if (running instanceof ServerResponse && running.req.complete) {
+  if (running?.req.complete) {
     // The bad input came after a complete request. Let its response finish, then close the connection.
     running.setHeader("connection", "close");
     return;
@@ -59,7 +62,7 @@ export function refuseMalformed(error: NodeJS.ErrnoException, socket: Duplex, ru
 }
 
 /** Rejects a CONNECT request. Also closes the socket, because Node will no longer time it out or finish a `running` response on it. */
-export function refuseTunnel(socket: Duplex, running?: Outgoing): void {
+export function refuseTunnel(socket: Duplex, running?: ServerResponse): void {
   socket.on("error", () => socket.destroy());
   if (running !== undefined) {
     socket.destroy();

@@ -1,16 +1,9 @@
-import type { IncomingMessage } from "node:http";
+import type { IncomingMessage, ServerResponse } from "node:http";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Clock } from "../../../platform/clock.ts";
 import { TextPieces } from "../../../platform/json/write-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import {
-  type ApiRequest,
-  CLUSTER_HEADER,
-  type Incoming,
-  type Outgoing,
-  parseHost,
-  parseRequestTarget,
-} from "./api-request.ts";
+import { type ApiRequest, CLUSTER_HEADER, parseHost, parseRequestTarget } from "./api-request.ts";
 import { type ApiResponse, acceptsEvents, asProblemEvent, errorResponse } from "./api-response.ts";
 import type { Authorizer, createRequestGuard } from "./authorizer.ts";
 import { listenerKind } from "./extra-listeners.ts";
@@ -30,12 +23,12 @@ interface Parts extends Pick<Context, "clock" | "logger"> {
 
 /** Handles one request and sends the response. Never rejects: an error becomes an error response. */
 export async function handleRequest(
-  incoming: Incoming,
-  outgoing: Outgoing,
+  incoming: IncomingMessage,
+  outgoing: ServerResponse,
   parts: Parts,
   dispatch: Handler,
 ): Promise<void> {
-  if (!("body" in incoming)) outgoing.on("finish", () => discardRest(incoming, parts.clock));
+  outgoing.on("finish", () => discardRest(incoming, parts.clock));
   const { origin = "", "access-control-request-method": nextMethod } = incoming.headers;
   const isShared = parts.origins.has(origin);
   const isPreflight = isShared && incoming.method === "OPTIONS" && nextMethod !== undefined;
@@ -52,8 +45,8 @@ export async function handleRequest(
 
 /** Throws if the request is malformed, comes from a foreign web page, or is meant for another cluster. */
 function checkRequest(
-  incoming: Incoming,
-  outgoing: Outgoing,
+  incoming: IncomingMessage,
+  outgoing: ServerResponse,
   { guard, authorizer, clusterId }: Parts,
 ): ApiRequest {
   const target = parseRequestTarget(incoming.url ?? "");
@@ -82,7 +75,11 @@ function discardRest(incoming: IncomingMessage, clock: Clock): void {
 }
 
 /** Sends the response. Returns a promise only if the body is sent in pieces. */
-function sendResponse(outgoing: Outgoing, response: ApiResponse, parts: Parts): Promise<void> | undefined {
+function sendResponse(
+  outgoing: ServerResponse,
+  response: ApiResponse,
+  parts: Parts,
+): Promise<void> | undefined {
   // Stop if the client has already disconnected. The code below relies on the "close" event for cleanup, and it may have fired already.
   if (outgoing.destroyed) return;
   const { status, headers, body } = response;
@@ -99,7 +96,7 @@ function sendResponse(outgoing: Outgoing, response: ApiResponse, parts: Parts): 
 
 /** Sends a body in pieces, with backpressure. Resolves when the socket has accepted the whole body or the client has disconnected. */
 async function sendPieces(
-  outgoing: Outgoing,
+  outgoing: ServerResponse,
   { status, headers, generatedBytes }: ApiResponse,
   body: TextPieces | AsyncIterable<Uint8Array>,
   parts: Parts,
@@ -123,7 +120,7 @@ async function sendPieces(
 }
 
 /** Writes one piece. Resolves when the socket can accept more data or the client has disconnected. */
-async function write(outgoing: Outgoing, piece: Uint8Array): Promise<void> {
+async function write(outgoing: ServerResponse, piece: Uint8Array): Promise<void> {
   if (outgoing.destroyed || outgoing.write(piece)) return;
   await new Promise<void>((resolve) => {
     const finish = (): void => {

@@ -1,9 +1,9 @@
+import type { ServerResponse } from "node:http";
 import type { Duplex } from "node:stream";
 import type { Clock } from "../../../platform/clock.ts";
 import type { TextPieces } from "../../../platform/json/write-json.ts";
 import { fitToMemory } from "../../../platform/memory-limit.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import type { Outgoing } from "./api-request.ts";
 
 /** Above this many unsent bytes, large responses are dropped. */
 const BYTES_MAX = fitToMemory(64 * 1024 * 1024);
@@ -14,12 +14,12 @@ const SMALL_BYTES = 64 * 1024;
 
 /** Tracks the responses in progress and the memory that they hold until their clients read them. */
 export class UnsentResponses {
-  readonly #running = new Set<Outgoing>();
+  readonly #running = new Set<ServerResponse>();
   /** The responses that could not be sent at once, each with the chunks not yet written to its socket. */
-  readonly #held = new Map<Outgoing, TextPieces | null>();
+  readonly #held = new Map<ServerResponse, TextPieces | null>();
 
   /** Tracks a response from the start of its handling until "close". */
-  track(outgoing: Outgoing): void {
+  track(outgoing: ServerResponse): void {
     this.#running.add(outgoing);
     outgoing.on("close", () => {
       this.#running.delete(outgoing);
@@ -28,16 +28,16 @@ export class UnsentResponses {
   }
 
   /** Counts a response's memory while it waits for the client. `pieces` holds the chunks that have not been written to the socket yet. */
-  hold(outgoing: Outgoing, pieces: TextPieces | null): void {
+  hold(outgoing: ServerResponse, pieces: TextPieces | null): void {
     if (this.#running.has(outgoing)) this.#held.set(outgoing, pieces);
   }
 
-  get running(): Iterable<Outgoing> {
+  get running(): Iterable<ServerResponse> {
     return this.#running;
   }
 
   /** Returns the response in progress on this socket. */
-  responseOn(socket: Duplex): Outgoing | undefined {
+  responseOn(socket: Duplex): ServerResponse | undefined {
     for (const outgoing of this.#running) if (outgoing.socket === socket) return outgoing;
     return undefined;
   }
@@ -82,7 +82,7 @@ export const READING_PACE: ReadingPace = { graceMs: 30_000, bytesPerSecondMin: 1
  * because a client that reads one byte at a time is never idle, and could keep its response in memory indefinitely.
  */
 export function limitReading(
-  outgoing: Outgoing,
+  outgoing: ServerResponse,
   bytes: number,
   { clock, pace }: { readonly clock: Clock; readonly pace: ReadingPace },
 ): void {

@@ -1,8 +1,9 @@
+import type { ServerResponse } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGzip } from "node:zlib";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import type { BackupRequest } from "../../replica/sql-service.ts";
-import type { ApiRequest, Outgoing } from "../http/api-request.ts";
+import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
 import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
@@ -98,7 +99,7 @@ export class BackupHandler {
     return { content, size };
   }
 
-  async *#stream(content: Readable, outgoing: Outgoing): AsyncGenerator<Uint8Array, void, undefined> {
+  async *#stream(content: Readable, outgoing: ServerResponse): AsyncGenerator<Uint8Array, void, undefined> {
     try {
       yield* content;
     } catch (error) {

@@ -1,7 +1,6 @@
 import type { IncomingMessage } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGunzip } from "node:zlib";
-import { invariant } from "../../../platform/invariant.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../replica/split-script.ts";
 import type { CommandResult } from "../../store/data/types.ts";
@@ -46,7 +45,6 @@ export class LoadHandler {
     let path: string | null = null;
     try {
       path = await scratch.nextPath();
-      invariant(!("body" in incoming), "a load never takes the fast path");
       const size = await scratch.write(path, this.#readBody(incoming));
       // Disable the idle timeout, since the socket is idle while the nodes install the database. Each step of a load has its own deadline.
       incoming.socket.setTimeout(0);

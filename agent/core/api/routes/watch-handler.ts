@@ -1,9 +1,10 @@
+import type { ServerResponse } from "node:http";
 import { writeJson } from "../../../platform/json/write-json.ts";
 import { LruCache } from "../../../platform/lru-cache.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { isSecretKind } from "../../membership/own-kinds.ts";
 import type { ObjectChange, ObjectFilter, ObjectsService } from "../../replica/objects-service.ts";
-import type { ApiRequest, Outgoing } from "../http/api-request.ts";
+import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, errorResponse, JSON_HEADERS } from "../http/api-response.ts";
 import { objectToJson, parseObjectPath } from "./object-handler.ts";
 import { parseTimeoutMs, type RouteContext, withDeadline } from "./route-context.ts";
@@ -37,7 +38,7 @@ export class WatchHandler {
   /** Cached pages of changes, shared by watches at the same position. Eviction is safe, because rereading yields the same lines. */
   readonly #pages = new LruCache<WatchPage>({ countMax: PAGES_MAX, sizeMax: PAGES_BYTES_MAX });
   /** The size of each connection's unread chunk, oldest first. */
-  readonly #unread = new Map<Outgoing, number>();
+  readonly #unread = new Map<ServerResponse, number>();
   #unreadBytes = 0;
 
   constructor(api: RouteContext) {
@@ -106,7 +107,11 @@ export class WatchHandler {
    * line is `{"code", "error"}`. If the watch ends in the middle of a line, the connection is closed instead. Either way, the client can
    * resume on any node from the last revision that it saw.
    */
-  async *#stream(watch: Watch, first: Uint8Array, outgoing: Outgoing): AsyncGenerator<Uint8Array, void> {
+  async *#stream(
+    watch: Watch,
+    first: Uint8Array,
+    outgoing: ServerResponse,
+  ): AsyncGenerator<Uint8Array, void> {
     let lastLine = "";
     try {
       for (let piece: Uint8Array | null = first; piece !== null; piece = await watch.next()) {
@@ -123,7 +128,7 @@ export class WatchHandler {
     else if (lastLine !== "") yield Buffer.from(lastLine);
   }
 
-  #hold(outgoing: Outgoing, bytes: number): void {
+  #hold(outgoing: ServerResponse, bytes: number): void {
     this.#unread.set(outgoing, bytes);
     this.#unreadBytes += bytes;
     for (const oldest of this.#unread.keys()) {
@@ -133,7 +138,7 @@ export class WatchHandler {
     }
   }
 
-  #release(outgoing: Outgoing): void {
+  #release(outgoing: ServerResponse): void {
     this.#unreadBytes -= this.#unread.get(outgoing) ?? 0;
     this.#unread.delete(outgoing);
   }

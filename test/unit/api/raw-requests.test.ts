@@ -1,4 +1,3 @@
-import { subscribe } from "node:diagnostics_channel";
 import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import t from "tap";
@@ -23,9 +22,6 @@ const sql: SqlService = {
   openSession: async () => 1,
 };
 
-let readByNode = 0;
-subscribe("http.server.request.start", () => readByNode++);
-
 async function open(port: number): Promise<Socket> {
   const socket = connect({ port, host: "127.0.0.1", noDelay: true }).setEncoding("latin1");
   await once(socket, "connect");
@@ -37,40 +33,16 @@ async function ask(socket: Socket, text: string): Promise<string> {
   return (await once(socket, "data"))[0];
 }
 
-t.test("a connection uses the fast path until its first unsupported request", async (t) => {
+t.test("a body may arrive after its headers", async (t) => {
   const { port } = await start(t, { sql, clock: new ManualClock() });
-  const socket = await open(port);
-  t.teardown(() => socket.destroy());
-  readByNode = 0;
-  for (const [request, count] of [
-    [HEAD + BODY, 0],
-    [HEAD + BODY, 0],
-    [LIVE, 1],
-    [HEAD + BODY, 2],
-  ] as const)
-    t.strictSame([statusOf(await ask(socket, request)), readByNode], [200, count]);
+  const [socket, other] = [await open(port), await open(port)];
+  t.teardown(() => [socket, other].map((each) => each.destroy()));
+  socket.write(HEAD + BODY.slice(0, 3));
+  // Once this response arrives, the server has read the earlier bytes.
+  await ask(other, LIVE);
+  t.match(await ask(socket, BODY.slice(3)), /^HTTP\/1.1 200 .*SELECT 1/s);
+  t.equal(statusOf(await ask(socket, HEAD + BODY)), 200, "the connection can be used again");
 });
-
-t.test(
-  "a body may arrive after its headers; if it is late, node:http gets everything received so far",
-  async (t) => {
-    const clock = new ManualClock();
-    const { port } = await start(t, { sql, clock });
-    const [socket, other] = [await open(port), await open(port)];
-    t.teardown(() => [socket, other].map((each) => each.destroy()));
-    for (const isLate of [false, true]) {
-      socket.write(HEAD + BODY.slice(0, 3));
-      // Once this response arrives, the server has read the earlier bytes.
-      await ask(other, LIVE);
-      if (isLate) await clock.advance(1_000);
-      await ask(other, LIVE);
-      t.match(await ask(socket, BODY.slice(3)), /^HTTP\/1.1 200 .*SELECT 1/s);
-      readByNode = 0;
-      await ask(socket, HEAD + BODY);
-      t.equal(readByNode, Number(isLate));
-    }
-  },
-);
 
 t.test("a pipelined request waits for the response to the previous one", async (t) => {
   const begun: (() => void)[] = [];
@@ -167,30 +139,18 @@ function mutate(text: string, random: SimRandom): string {
   ])();
 }
 
-t.test("both parsers give the same responses to 1,500 mutated requests", async (t) => {
-  const { port } = await start(t, { sql, clock: new ManualClock() });
-  const answerTo = async (request: string, parser: "plain" | "node"): Promise<string> => {
-    const socket = await open(port);
-    if (parser === "node") await ask(socket, LIVE);
-    socket.end(request, "latin1");
-    return (await readUntil(socket, () => false)).replaceAll(/^Date: .*$/gm, "Date");
-  };
+t.test("1,500 mutated requests cause no internal error", async (t) => {
+  const { port, log } = await start(t, { sql, clock: new ManualClock() });
   const random = new SimRandom(22);
-  const plainStatuses = new Set<number>();
+  const statuses = new Set<number>();
   for (let nth = 0; nth < 1_500; nth++) {
     let request = HEAD + BODY;
     for (let changes = 0; changes <= nth % 3; changes++) request = mutate(request, random);
-    readByNode = 0;
-    const answer = await answerTo(request, "plain");
-    const isPlain = readByNode === 0 && answer.includes("keep-alive");
-    if (isPlain) plainStatuses.add(statusOf(answer));
-    const other = await answerTo(request, "node");
-    // If a request has two errors, `node:http` may report either. Garbage may close a connection before a queued request runs.
-    const outcomeOf = (text: string) =>
-      JSON.stringify([statusOf(text) >= 400, text.match(/^\{"results".*?\]\]\}\]\}/m)]);
-    if (isPlain ? answer !== other : outcomeOf(answer) !== outcomeOf(other))
-      t.equal(answer, other, JSON.stringify(request.slice(0, 300)));
+    const socket = await open(port);
+    socket.end(request, "latin1");
+    statuses.add(statusOf(await readUntil(socket, () => false)));
   }
-  for (const status of [200, 400, 403, 405, 415])
-    t.ok(plainStatuses.has(status), `the fast path has responded with ${status}`);
+  t.notOk(statuses.has(500));
+  t.notMatch(log.join(""), /Internal error/);
+  for (const status of [200, 400, 403, 405, 415]) t.ok(statuses.has(status), `a request got ${status}`);
 });
