@@ -19,7 +19,7 @@ const LEVELS = [
  * A layer is a subfolder, a single file, or `.` for the folder itself.
  */
 const FOLDERS = {
-  platform: { layers: [".", "async", "files", "json"], packages: ["node:*"] },
+  platform: { layers: [".", "async", "files", "json"], packages: ["node:*", "protobufjs/minimal.js"] },
   "core/config": {
     folders: ["platform/codec.ts"],
     packages: ["node:net", "node:path", "js-yaml", "valibot"],

@@ -79,6 +79,25 @@ t.test("invalid input is rejected as malformed, and causes no other error", asyn
   t.throws(() => TREE.decode(deep), { message: /nesting exceeds/ });
 });
 
+t.test("every field counts against the limit, whether it is nested, packed or unknown", async (t) => {
+  for (const [kind, encoded] of [
+    ["repeated", "2a002a002a00"],
+    ["nested", "2a0410011801"],
+    ["packed", "32020102"],
+    ["unknown", "780178017801"],
+    ["in an unknown group", "7b08017c"],
+  ] as const) {
+    const three = Buffer.from(encoded, "hex");
+    t.doesNotThrow(() => TREE.decode(three, 3), kind);
+    t.throws(() => TREE.decode(three, 2), { code: "malformed-protobuf", message: /too many fields/ }, kind);
+  }
+});
+
+t.test("encode() returns bytes that share their buffer with nothing else", async (t) => {
+  const encoded = TREE.encode({ name: "testing" });
+  t.equal(encoded.buffer.byteLength, encoded.byteLength);
+});
+
 function lengthOf({ byteLength }: Uint8Array): Uint8Array {
   // Encodes the length as a varint, by dropping the tag of an integer field.
   return TREE.encode({ size: byteLength }).subarray(1);
