@@ -69,21 +69,38 @@ const stubs = {
   },
 };
 
-/** By default a TextDecoder drops a leading U+FEFF, so cbor-x would silently change a long text. */
-const keepByteOrderMark = {
-  name: "keep-byte-order-mark",
-  setup({ onLoad, onEnd }) {
-    let isPatched = false;
-    onLoad({ filter: /node_modules.cbor-x.decode\.js$/ }, async ({ path }) => {
-      const parts = (await readFile(path, "utf8")).split("new TextDecoder()");
-      isPatched = parts.length > 1;
-      return { contents: parts.join('new TextDecoder("utf-8", { ignoreBOM: true })') };
-    });
-    onEnd(() => {
-      if (!isPatched) throw new Error("The patch for cbor-x matches nothing. Check how it decodes text now.");
-    });
-  },
-};
+/** Returns a plugin that replaces text in one file of a library. The build fails if a text is no longer there. */
+function patch(name, filter, replacements) {
+  return {
+    name,
+    setup({ onLoad, onEnd }) {
+      let isPatched = false;
+      onLoad({ filter }, async ({ path }) => {
+        const source = await readFile(path, "utf8");
+        isPatched = replacements.every(([from]) => source.includes(from));
+        return { contents: replacements.reduce((text, [from, to]) => text.replaceAll(from, to), source) };
+      });
+      onEnd(() => {
+        if (!isPatched)
+          throw new Error(`The patch for ${name} no longer matches. Check whether it is still needed.`);
+      });
+    },
+  };
+}
+
+const PATCHES = [
+  // By default a TextDecoder drops a leading U+FEFF, so cbor-x would silently change a long text.
+  patch("cbor-x", /node_modules.cbor-x.decode\.js$/, [
+    ["new TextDecoder()", 'new TextDecoder("utf-8", { ignoreBOM: true })'],
+  ]),
+  // lossless-json appends to a string one character at a time, which takes 32 bytes of heap for each, so one large SQL value would exhaust
+  // the store's thread. With this patch the library only checks a string, and `JSON.parse` decodes it.
+  patch("lossless-json", /node_modules.lossless-json.lib.esm.parse\.js$/, [
+    ["let result = '';", "const start = i - 1;"],
+    ["result += ", "void "],
+    ["return result;", "return JSON.parse(text.slice(start, i));"],
+  ]),
+];
 
 /**
  * esbuild makes one chunk for each combination of dynamic imports that share a file. It does not know that the agent is already loaded when
@@ -119,7 +136,7 @@ const BUNDLE = {
   platform: "node",
   target: "node20",
   alias: NODE_HAS,
-  plugins: [stubs, keepByteOrderMark, splitByService],
+  plugins: [stubs, ...PATCHES, splitByService],
   define: { ...COMMONJS_GLOBALS, TRIVET_VERSION: JSON.stringify(version) },
   banner: { js: COMMONJS_BANNER },
   legalComments: "none",

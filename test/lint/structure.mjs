@@ -19,7 +19,10 @@ const LEVELS = [
  * A layer is a subfolder, a single file, or `.` for the folder itself.
  */
 const FOLDERS = {
-  platform: { layers: [".", "async", "files", "json"], packages: ["node:*", "protobufjs/minimal.js"] },
+  platform: {
+    layers: [".", "async", "files", "json"],
+    packages: ["node:*", "lossless-json", "protobufjs/minimal.js"],
+  },
   "core/config": {
     folders: ["platform/codec.ts"],
     packages: ["node:net", "node:path", "js-yaml", "valibot"],

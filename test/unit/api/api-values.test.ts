@@ -68,20 +68,36 @@ t.test("parseJson() rejects what JSON.parse() rejects, and reports the position"
   t.doesNotThrow(() => fc.assert(fc.property(nearlyJson, isSame), { numRuns: 2000 }));
 
   const places: readonly (readonly [string, RegExp])[] = [
-    ["", /line 1, column 1: expected a value, found the end/],
-    ['["a",\n  b]', /line 2, column 3: expected a value, found "b"/],
-    ['["a"', /line 1, column 5: expected "," or "]", found the end/],
-    ['["a"] x', /line 1, column 7: expected the end of the input, found "x"/],
-    ['{"a" 1}', /line 1, column 6: expected ":", found "1"/],
-    ["{a:1}", /expected a key in double quotes, found "a"/],
-    ['["a', /expected a closing quote/],
-    ['["\\x"]', /column 2: expected a string with valid escapes/],
-    ["[01]", /expected "," or "]", found "1"/],
-    [`${"[".repeat(200)}1234567890123456`, /at most 100 levels/],
+    ["", /line 1, column 1\. JSON value expected but reached end of input\.$/],
+    ['["a",\n  b]', /line 2, column 3\. Array item expected but got 'b'/],
+    ['["a"', /line 1, column 5\. .*']' expected but reached end of input/],
+    ['["a"] x', /line 1, column 7\. Expected end of input but got 'x'/],
+    ['{"a" 1}', /line 1, column 6\. Colon ':' expected .* but got '1'/],
+    ["{a:1}", /line 1, column 2\. Quoted object key expected but got 'a'/],
+    ['{"a":}', /line 1, column 6\. Object value expected/],
+    ['["a', /line 1, column 4\. End of string '"' expected/],
+    ['["\\x"]', /line 1, column 3\. Invalid escape character/],
+    ['["\n"]', /line 1, column 3\. Invalid character/],
+    ["[01]", /line 1, column 3\. Comma ',' expected after value but got '1'/],
+    [`${"1".repeat(1_000)}.`, /column 1002\. Invalid number '1{20}\.+'/],
+    [`${"[".repeat(200)}1234567890123456`, /column 101\. Expected at most 100 levels/],
   ];
   for (const [text, message] of places)
     t.throws(() => parseJson(text), { code: "malformed-json", message }, text);
 });
+
+t.test(
+  "parseJson() treats duplicate keys, __proto__ and brackets in strings alike on both paths",
+  async (t) => {
+    const brackets = JSON.stringify(`\\"${"[".repeat(200)}`);
+    const object = `{"a": 1, "a": null, "b": [], "b": {}, "__proto__": {"c": 1}, "d": ${brackets}}`;
+    for (const rest of ["", ", 1234567890123456789"]) {
+      const [found] = parseJson(`[${object}${rest}]`) as [object];
+      t.equal(JSON.stringify(found), `{"a":null,"b":{},"__proto__":{"c":1},"d":${brackets}}`);
+      t.equal(Object.getPrototypeOf(found), Object.prototype);
+    }
+  },
+);
 
 t.test("parseJson() and writeJson() keep 64-bit integers exactly", async (t) => {
   const int64 = fc.bigInt({ min: -(2n ** 63n), max: 2n ** 63n - 1n });
