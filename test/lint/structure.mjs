@@ -20,7 +20,7 @@ const LEVELS = [
  */
 const FOLDERS = {
   platform: {
-    layers: [".", "async", "files", "json"],
+    layers: [".", "async", "crypto", "files", "json"],
     packages: ["node:*", "lossless-json", "protobufjs/minimal.js"],
   },
   "core/config": {

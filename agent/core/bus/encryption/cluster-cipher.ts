@@ -1,4 +1,5 @@
 import { createSecretKey, type KeyObject } from "node:crypto";
+import { agree, newAgreementKey } from "../../../platform/crypto/x25519.ts";
 import {
   derive,
   isSignedBy,
@@ -11,7 +12,6 @@ import {
 import { invariant } from "../../../platform/invariant.ts";
 import { isNewerEpoch, PRESENCE, type PresenceMessage } from "../presence.ts";
 import {
-  agree,
   CIPHER_KEY_BYTES,
   type ClusterKey,
   decrypt,
@@ -19,7 +19,6 @@ import {
   Encryptor,
   type KeyRing,
   keyIdOf,
-  newAgreementKey,
 } from "./keys.ts";
 
 /**

@@ -3,12 +3,9 @@ import {
   type AgreementKey,
   agree,
   agreementKeyOf,
-  type ClusterKey,
-  decrypt,
-  deriveKey,
-  Encryptor,
   newAgreementKey,
-} from "../../bus/encryption/keys.ts";
+} from "../../../platform/crypto/x25519.ts";
+import { type ClusterKey, decrypt, deriveKey, Encryptor } from "../../bus/encryption/keys.ts";
 
 /** The length of both public and private keys. */
 const KEY_BYTES = 32;
