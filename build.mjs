@@ -11,7 +11,7 @@ import { loadAll } from "js-yaml";
 
 const OUT_DIR = "dist";
 /** What every agent loads. Both budgets guard against accidents, such as a large import. They are not goals. */
-const LOADED_BYTES_MAX = 1_150_000;
+const LOADED_BYTES_MAX = 1_200_000;
 /** All of it but the source maps, packed. */
 const PACKED_BYTES_MAX = 1_500_000;
 const ADDONS_DIR = "configs/addons";

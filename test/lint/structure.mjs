@@ -34,7 +34,7 @@ const FOLDERS = {
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },
-  "core/tls": { folders: ["platform"], packages: ["node:*"] },
+  "core/tls": { folders: ["platform"], packages: ["node:*", "@noble/curves/*"] },
   "core/bus": {
     layers: [".", "encryption", "datagrams", "broker", "mesh", "requests", "bus.ts"],
     folders: ["core/tls", "platform"],
@@ -51,7 +51,7 @@ const FOLDERS = {
   },
   "core/security/keys": {
     folders: ["core/store/data/objects.ts", "core/replica", "core/bus", "platform"],
-    packages: ["node:crypto"],
+    packages: ["node:crypto", "@noble/curves/*"],
   },
   "core/security": { folders: ["core/replica", "platform"], packages: ["node:crypto"] },
   "core/placement": {

@@ -5,6 +5,7 @@ import {
   type KeyObject,
   type X509Certificate,
 } from "node:crypto";
+import { mapHashToField } from "@noble/curves/abstract/modular.js";
 import { derive, nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import {
   type CertificateContent,
@@ -104,8 +105,7 @@ export function claimedNodeId({ issuer = "", subject = "" }: X509Certificate): s
 /** Derives a P-256 key deterministically from a secret and a purpose. */
 export function derivePrivateKey(secret: Uint8Array, purpose: readonly string[]): KeyObject {
   const seed = derive(secret, [], purpose, SEED_BYTES);
-  const scalar = (BigInt(`0x${seed.toString("hex")}`) % (ORDER - 1n)) + 1n;
-  const d = Buffer.from(scalar.toString(16).padStart(2 * SCALAR_BYTES, "0"), "hex");
+  const d = Buffer.from(mapHashToField(seed, ORDER));
   const curve = createECDH("prime256v1");
   curve.setPrivateKey(d);
   const point = curve.getPublicKey();

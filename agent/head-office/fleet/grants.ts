@@ -41,7 +41,7 @@ import { parseSitesFlag, withBroker } from "./with-broker.ts";
 const SITES_BYTES_MAX = 32 * 1024;
 /** Sites report at most once in ten seconds by themselves, so `revoke` polls them. A box passes a list on to the others within seconds. */
 const CONFIRM = { polls: 4, pauseMs: 2_000 };
-const LOGIN_PURPOSE = ["broker password"];
+const LOGIN_PURPOSE = ["broker password"] as const;
 
 /** The file that a person gets. It has no secret: `password`, the login for the fleet's own server, is encrypted for that person's key. */
 const GRANT_FILE = json(object({ grant: text, password: nullable(text) }));
@@ -143,7 +143,7 @@ export async function issueGrant(
   const issued = { id, ...terms, keyId: idOfKey(key), signedMs, expiresMs: signedMs + lifeMs };
   const plain = fleet.hasServer ? newPassword() : null;
   const password =
-    plain && (encryptFor(publicKeyOf(key), LOGIN_PURPOSE, Buffer.from(plain))?.toString("base64") ?? null);
+    plain && encryptFor(publicKeyOf(key), LOGIN_PURPOSE, Buffer.from(plain)).toString("base64");
   const signed = signGrant({ ...issued, fleet: fleet.fleet }, grantKey);
   await replaceFileAt(file, `${GRANT_FILE.encode({ grant: signed, password })}\n`);
   if (plain !== null) await setPersonLogin(fleet.fleet, terms.name, { password: plain, sites: terms.sites });

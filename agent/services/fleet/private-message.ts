@@ -23,11 +23,10 @@ import {
   where,
 } from "../../platform/codec.ts";
 import { isSignedBy, SIGNATURE_BYTES, signAs } from "../../platform/identity-key.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
 
 /**
  * The batches that a site sends to head office, and their receipts. The broker can neither read nor forge them. Each is JSON that is
- * encrypted for the receiver, and then signed by the sender. A packet consists of the signature followed by the ciphertext.
+ * encrypted for the receiver, and then signed by the sender. A packet consists of the signature followed by the HPKE message.
  */
 
 /** The size limit of a packet. It is below the 128 KiB that cloud brokers accept, but leaves room for an incompressible 64 KiB row. */
@@ -184,9 +183,7 @@ export function openReceipt(
 }
 
 function encrypt({ fleet, site, other }: Channel, kind: "data" | "receipt", plain: Uint8Array): Buffer {
-  const body = encryptFor(other, [kind, fleet, site], plain);
-  if (body === null) throw new TrivetError("signing-key-unusable", "The receiver's public key is invalid.");
-  return body;
+  return encryptFor(other, [kind, fleet, site], plain);
 }
 
 function sha256(bytes: Uint8Array): Buffer {

@@ -40,8 +40,8 @@ const NUMBER_BYTES = 6;
 const TAG_BYTES = 16;
 
 /**
- * The only place that encrypts. Reusing a nonce with the same key would reveal both plaintexts and allow forgery (NIST SP 800-38D, 8). Two
- * rules prevent that:
+ * Encrypts many packets with the same keys. Reusing a nonce with a key would reveal both plaintexts and allow forgery (NIST SP 800-38D, 8).
+ * Two rules prevent that:
  * - Each encryptor's owner generates a fresh `AgreementKey`, and derives all encryption keys from it. So no other process encrypts with
  *   those keys, even if the agent restarts, the data directory is cloned, the clock changes or a backup is restored.
  * - The nonce is a counter over all packets that the encryptor encrypts, regardless of the key.

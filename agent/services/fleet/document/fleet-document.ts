@@ -15,7 +15,7 @@ import { isWebUrl } from "../../../core/config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../../core/config/settings.ts";
 import { isTopicFilter } from "../../../core/replica/topic-filter.ts";
 import { isPasswordHash } from "../../../core/security/access-tokens.ts";
-import { decryptWith, encryptFor } from "../../../core/security/keys/wrapped-key.ts";
+import { decryptWith, encryptFor, type Purpose } from "../../../core/security/keys/wrapped-key.ts";
 import { parseCertificates } from "../../../core/tls/server-trust.ts";
 import { isJsonObject } from "../../../platform/codec.ts";
 import { publicKeyOf } from "../../../platform/identity-key.ts";
@@ -380,12 +380,14 @@ interface SiteKey {
   readonly identity: KeyObject;
 }
 
-const encryptionPurpose = ({ fleet, site }: SiteKey): readonly string[] => ["sealed value", fleet, site];
+const encryptionPurpose = ({ fleet, site }: SiteKey): Purpose => ["sealed value", fleet, site];
 
-/** Encrypts a text so that only the given site can read it. The result can be used as a secret setting's value, or anywhere in `apps`. */
+/**
+ * Encrypts a text so that only the given site can read it. The result can be used as a secret setting's value, or anywhere in `apps`.
+ * Throws `signing-key-unusable`.
+ */
 export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
   const packet = encryptFor(publicKeyOf(to.identity), encryptionPurpose(to), Buffer.from(text));
-  if (packet === null) throw refused(`the key of site ${to.site} cannot be used for encryption`);
   return { sealed: packet.toString("base64") };
 }
 
