@@ -135,7 +135,8 @@ const BUNDLE = {
   format: "esm",
   platform: "node",
   target: "node20",
-  alias: NODE_HAS,
+  // `mqtt` requires the CommonJS build of `lru-cache` and the agent imports the ES module, which would bundle both.
+  alias: { ...NODE_HAS, "lru-cache": "./node_modules/lru-cache/dist/esm/index.js" },
   plugins: [stubs, ...PATCHES, splitByService],
   define: { ...COMMONJS_GLOBALS, TRIVET_VERSION: JSON.stringify(version) },
   banner: { js: COMMONJS_BANNER },

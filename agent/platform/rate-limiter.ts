@@ -1,5 +1,5 @@
+import { LRUCache } from "lru-cache";
 import type { Clock } from "./clock.ts";
-import { LruCache } from "./lru-cache.ts";
 
 const KEYS_MAX = 1_000;
 
@@ -8,7 +8,7 @@ export class RateLimiter {
   readonly #clock: Clock;
   readonly #rate: { readonly burst: number; readonly intervalMs: number };
   /** The time at which each key's bucket will be full again. */
-  readonly #fullMs = new LruCache<number>({ countMax: KEYS_MAX, sizeMax: KEYS_MAX });
+  readonly #fullMs = new LRUCache<string, number>({ max: KEYS_MAX });
 
   constructor(clock: Clock, rate: { readonly burst: number; readonly intervalMs: number }) {
     this.#clock = clock;
@@ -22,7 +22,7 @@ export class RateLimiter {
     const fullMs = Math.max(this.#fullMs.get(key) ?? 0, nowMs);
     // Compare before adding the interval, so that `fullMs - nowMs` is exactly 0 for a full bucket, with no rounding error.
     if (fullMs - nowMs > (burst - 1) * intervalMs) return false;
-    this.#fullMs.set(key, fullMs + intervalMs, 1);
+    this.#fullMs.set(key, fullMs + intervalMs);
     return true;
   }
 }

@@ -188,6 +188,8 @@ const FOLDERS = {
 const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)"|\bimport\(\s*"([^"\n]+)"/gm;
 /** Packages that only one file may import. Everything else uses that file. */
 const WRAPPED = { "cbor-x/decode": "platform/codec.ts", "cbor-x/encode": "platform/codec.ts" };
+/** Packages that every folder may import, unless it may import no packages at all. */
+const COMMON = ["lru-cache"];
 
 const ERROR_TABLE = readFileSync("agent/platform/errors.ts", "utf8").split("const ERRORS = {")[1];
 const ERROR_CODES = new Set(Array.from(ERROR_TABLE.matchAll(/^ {2}"?([a-z-]+)"?: /gm), ([, code]) => code));
@@ -266,6 +268,7 @@ function folderOf(file) {
 function mayUse(home, file, name) {
   if (name in WRAPPED) return WRAPPED[name] === file;
   const { packages = [] } = FOLDERS[home];
+  if (COMMON.includes(name)) return packages.length > 0;
   return packages.some((one) => one === name || (one.endsWith("*") && name.startsWith(one.slice(0, -1))));
 }
 

@@ -1,8 +1,8 @@
 import type { networkInterfaces } from "node:os";
+import { LRUCache } from "lru-cache";
 import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import { pauseAtMost } from "../../platform/clock.ts";
-import { dropOldest } from "../../platform/lru-cache.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { type Announcement, decodeMessage, encodeAnnouncement, QUERY } from "./announcement.ts";
 import { LinkSockets } from "./link-sockets.ts";
@@ -50,7 +50,7 @@ export interface MdnsOptions extends Context {
  */
 export class Mdns {
   readonly #options: MdnsOptions;
-  readonly #brokers = new Map<string, FoundBroker>();
+  readonly #brokers = newBrokerTable();
   readonly #sockets: LinkSockets;
   readonly #changes: RateLimiter;
   readonly #nextQuery: Timeout;
@@ -84,7 +84,8 @@ export class Mdns {
 
   /** Forgets the brokers of these nodes until they announce themselves again. A box that has lost its power sends no goodbye. */
   forget(nodeIds: readonly string[]): void {
-    for (const [key, { nodeId }] of this.#brokers) if (nodeIds.includes(nodeId)) this.#brokers.delete(key);
+    for (const [key, { nodeId }] of [...this.#brokers])
+      if (nodeIds.includes(nodeId)) this.#brokers.delete(key);
   }
 
   /** Restarts the queries at the shortest interval. */
@@ -170,9 +171,16 @@ export class Mdns {
   }
 }
 
-/** Adds an announcement heard on `link` to `brokers`, which has one entry per node and network. Returns true if the node's URL changed. */
+/** The brokers that were heard most recently, with one entry per node and network. */
+type BrokerTable = LRUCache<string, FoundBroker>;
+
+export function newBrokerTable(): BrokerTable {
+  return new LRUCache({ max: BROKERS_MAX });
+}
+
+/** Adds an announcement heard on `link` to `brokers`. Returns true if the node's URL changed. */
 export function recordBroker(
-  brokers: Map<string, FoundBroker>,
+  brokers: BrokerTable,
   { nodeId, scheme, address, port, isGoodbye }: Announcement,
   link: ServedNetwork,
   heardMs: number,
@@ -180,19 +188,14 @@ export function recordBroker(
   // Ignore addresses outside this network. In particular, an announcement on loopback must not point off this machine.
   if (!link.has(address)) return false;
   const key = `${nodeId} ${link.name}`;
+  if (isGoodbye) return brokers.delete(key);
   const known = brokers.get(key);
-  brokers.delete(key);
-  if (isGoodbye) return known !== undefined;
   const url = `${scheme}://${address.includes(":") ? `[${address}]` : address}:${port}`;
   brokers.set(key, { nodeId, url, heardMs });
-  dropOldest(brokers, BROKERS_MAX);
   return known?.url !== url;
 }
 
 /** Returns the brokers that have not expired, the newest first. */
-export function listBrokers(
-  brokers: ReadonlyMap<string, FoundBroker>,
-  nowMs: number,
-): readonly FoundBroker[] {
-  return [...brokers.values()].filter(({ heardMs }) => heardMs > nowMs - EXPIRY_MS).reverse();
+export function listBrokers(brokers: BrokerTable, nowMs: number): readonly FoundBroker[] {
+  return [...brokers.values()].filter(({ heardMs }) => heardMs > nowMs - EXPIRY_MS);
 }

@@ -1,5 +1,6 @@
 import { createHmac, randomBytes } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
+import { LRUCache } from "lru-cache";
 import { matchesTopic } from "../../core/replica/topic-filter.ts";
 import {
   type AccessTokens,
@@ -13,7 +14,6 @@ import {
 import { matchesPassword } from "../../core/security/passwords.ts";
 import type { Account } from "../../core/store/data/stream.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { dropOldest } from "../../platform/lru-cache.ts";
 import { unlessInvalid } from "../../platform/trivet-error.ts";
 import { demand } from "./protocol.ts";
 
@@ -60,7 +60,7 @@ const TRUSTED: Grant = {
 export class Logins {
   readonly #access: AccessTokens;
   /** A fast, keyed hash of each password that was right, by its stored hash. So a thousand devices with one login need one slow hash. */
-  readonly #verified = new Map<string, string>();
+  readonly #verified = new LRUCache<string, string>({ max: VERIFIED_MAX });
   readonly #key = randomBytes(32);
   /** Only one slow hash runs at a time, because the log's writes need the same thread pool. */
   readonly #hashing = new Semaphore(1);
@@ -113,7 +113,7 @@ export class Logins {
     const fast = createHmac("sha256", this.#key).update(password).digest("hex");
     const verify = async (): Promise<void> => {
       if (this.#verified.has(hash) || signal.aborted || !(await matchesPassword(hash, password))) return;
-      dropOldest(this.#verified.set(hash, fast), VERIFIED_MAX);
+      this.#verified.set(hash, fast);
     };
     if (!this.#verified.has(hash)) {
       const enter = () => this.#hashing.run(verify);

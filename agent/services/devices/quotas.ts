@@ -1,9 +1,9 @@
+import { LRUCache } from "lru-cache";
 import type { Settings } from "../../core/config/settings.ts";
 import type { Account, Exceeded, Quota } from "../../core/store/data/stream.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Clock } from "../../platform/clock.ts";
-import { dropOldest } from "../../platform/lru-cache.ts";
 import { MqttError } from "./protocol.ts";
 
 /** The limits of one box. The store enforces those of the site. */
@@ -75,7 +75,7 @@ export class Quotas {
   readonly #turns = new Map<string, Semaphore>();
   readonly #paces = new Map<string, Pace>();
   /** Each problem, with the time at which it last occurred. */
-  readonly #reached = new Map<string, number>();
+  readonly #reached = new LRUCache<string, number>({ max: PROBLEMS_MAX });
 
   constructor(options: QuotasOptions) {
     this.#options = options;
@@ -122,8 +122,7 @@ export class Quotas {
     const lastMs = this.#reached.get(problem) ?? -Infinity;
     if (lastMs <= clock.nowMs() - SHOWN_MS)
       logger.log("warn", "MQTT clients have reached a limit.", { problem });
-    this.#reached.delete(problem);
-    dropOldest(this.#reached.set(problem, clock.nowMs()), PROBLEMS_MAX);
+    this.#reached.set(problem, clock.nowMs());
     return new MqttError("quotaExceeded", problem);
   }
 

@@ -7,7 +7,7 @@ import {
   encodeAnnouncement,
   QUERY,
 } from "../../../agent/core/discovery/announcement.ts";
-import { listBrokers, recordBroker } from "../../../agent/core/discovery/mdns.ts";
+import { listBrokers, newBrokerTable, recordBroker } from "../../../agent/core/discovery/mdns.ts";
 import { type ServedNetwork, servedNetworks } from "../../../agent/core/discovery/served-networks.ts";
 import { nodeIdOf } from "../../harness/bus/bus-fixture.ts";
 import { fc } from "../../harness/fast-check.ts";
@@ -89,7 +89,7 @@ t.test("servedNetworks() are the networks that the broker listens on", async (t)
 
 t.test("Finds keeps one broker per node and link, and is bounded", async (t) => {
   const clock = new ManualClock();
-  const brokers = new Map();
+  const brokers = newBrokerTable();
   const hear = (announcement: Announcement, link: ServedNetwork) =>
     recordBroker(brokers, announcement, link, clock.nowMs());
   const [loopback, lan] = servedNetworks("0.0.0.0", interfaces) as readonly [ServedNetwork, ServedNetwork];

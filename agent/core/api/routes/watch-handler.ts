@@ -1,6 +1,6 @@
 import type { ServerResponse } from "node:http";
+import { LRUCache } from "lru-cache";
 import { writeJson } from "../../../platform/json/write-json.ts";
-import { LruCache } from "../../../platform/lru-cache.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { isSecretKind } from "../../membership/own-kinds.ts";
 import type { ObjectChange, ObjectFilter, ObjectsService } from "../../replica/objects-service.ts";
@@ -36,7 +36,7 @@ export class WatchHandler {
   readonly #api: RouteContext;
   readonly #watches = new Set<AbortController>();
   /** Cached pages of changes, shared by watches at the same position. Eviction is safe, because rereading yields the same lines. */
-  readonly #pages = new LruCache<WatchPage>({ countMax: PAGES_MAX, sizeMax: PAGES_BYTES_MAX });
+  readonly #pages = new LRUCache<string, WatchPage>({ max: PAGES_MAX, maxSize: PAGES_BYTES_MAX });
   /** The size of each connection's unread chunk, oldest first. */
   readonly #unread = new Map<ServerResponse, number>();
   #unreadBytes = 0;
@@ -146,7 +146,7 @@ export class WatchHandler {
 
 interface ObjectWatchOptions {
   readonly objects: ObjectsService;
-  readonly pages: LruCache<WatchPage>;
+  readonly pages: LRUCache<string, WatchPage>;
   readonly filter: ObjectFilter;
   readonly signal: AbortSignal;
 }
@@ -214,7 +214,7 @@ class ObjectWatch implements Watch {
     const known = pages.get(key);
     if (known?.end === end) return known;
     const page = { bytes: Buffer.from(shown.map(encodeObjectChange).join("")), end };
-    pages.set(key, page, page.bytes.length + PAGE_BYTES);
+    pages.set(key, page, { size: page.bytes.length + PAGE_BYTES });
     return page;
   }
 }

@@ -1,6 +1,6 @@
 import { Socket } from "node:net";
+import { LRUCache } from "lru-cache";
 import type { Clock, Timer } from "../../../platform/clock.ts";
-import { dropOldest } from "../../../platform/lru-cache.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { FrameGuard } from "../mqtt-frames.ts";
 import { formatEndpoint } from "../open-broker-client.ts";
@@ -38,12 +38,12 @@ export class ClientLimiter {
   readonly #quota: ConnectionQuota<Socket>;
   /** The quota for unauthenticated connections. Null if no certificates are required. */
   readonly #strangers: ConnectionQuota<Socket> | null;
-  readonly #familiar = new Set<string>();
+  readonly #familiar = new LRUCache<string, true>({ max: FAMILIAR_MAX });
   /** All admitted connections, by remote address and port. */
   readonly #sockets = new Map<string, Socket>();
   readonly #packetsPerMs: number;
-  /** For each address, the time at which it will be back within its rate limit. Each packet delays that time. The map is in LRU order. */
-  readonly #usedUntilMs = new Map<string, number>();
+  /** For each address, the time at which it will be back within its rate limit. Each packet delays that time. */
+  readonly #usedUntilMs = new LRUCache<string, number>({ max: ADDRESSES_MAX });
 
   constructor(
     limits: QuotaLimits & Pick<BusLimits, "brokerPacketsPerSecondMax">,
@@ -80,9 +80,7 @@ export class ClientLimiter {
     const socket = this.#sockets.get(formatEndpoint(address, tls.remotePort));
     // The connection may have closed in the meantime.
     if (socket === undefined) return;
-    this.#familiar.delete(address);
-    this.#familiar.add(address);
-    dropOldest(this.#familiar, FAMILIAR_MAX);
+    this.#familiar.set(address, true);
     if (this.#strangers?.delete(address, socket) === true) this.#quota.add(address, socket)?.destroy();
   }
 
@@ -106,14 +104,13 @@ export class ClientLimiter {
     const nowMs = this.#clock.nowMs();
     const usedMs =
       Math.max(this.#usedUntilMs.get(address) ?? 0, nowMs - BURST_MS) + packets / this.#packetsPerMs;
-    this.#usedUntilMs.delete(address);
-    dropOldest(this.#usedUntilMs.set(address, usedMs), ADDRESSES_MAX);
+    this.#usedUntilMs.set(address, usedMs);
     return Math.max(0, usedMs - nowMs);
   }
 
   /** False while an address is so far over its rate that its connections are not worth accepting. */
   mayConnect(address: string): boolean {
-    return (this.#usedUntilMs.get(address) ?? 0) - this.#clock.nowMs() < DEBT_MS_MAX;
+    return (this.#usedUntilMs.peek(address) ?? 0) - this.#clock.nowMs() < DEBT_MS_MAX;
   }
 }
 

@@ -1,4 +1,4 @@
-import { LruCache } from "../../../platform/lru-cache.ts";
+import { LRUCache } from "lru-cache";
 import type { BusLimits } from "../bus-limits.ts";
 import { isNewerEpoch } from "../presence.ts";
 
@@ -45,18 +45,18 @@ export class ReplayWindow {
 /** Keeps a `ReplayWindow` for each sender's newest epoch. Beyond `sendersMax` senders, the least recently active one is evicted. */
 export class ReplayGuard {
   readonly #windowSize: number;
-  readonly #senders: LruCache<{ readonly epoch: number; readonly window: ReplayWindow }>;
+  readonly #senders: LRUCache<string, { readonly epoch: number; readonly window: ReplayWindow }>;
 
   constructor(limits: Pick<BusLimits, "replayWindow" | "sendersMax">) {
     this.#windowSize = limits.replayWindow;
-    this.#senders = new LruCache({ countMax: limits.sendersMax, sizeMax: Number.POSITIVE_INFINITY });
+    this.#senders = new LRUCache({ max: limits.sendersMax });
   }
 
   check(from: string, epoch: number, seq: number): "fresh" | "duplicate" | "old-epoch" {
     let sender = this.#senders.get(from);
     if (sender === undefined || isNewerEpoch(epoch, sender.epoch)) {
       sender = { epoch, window: new ReplayWindow(this.#windowSize) };
-      this.#senders.set(from, sender, 0);
+      this.#senders.set(from, sender);
     }
     if (epoch !== sender.epoch) return "old-epoch";
     return sender.window.accept(seq) ? "fresh" : "duplicate";

@@ -1,6 +1,5 @@
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
-import { dropOldest } from "../../../platform/lru-cache.ts";
 import type { BusCounters } from "../bus-counters.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { type ClusterCipher, type DecryptFailure, SIGNED_WILL } from "../encryption/cluster-cipher.ts";
@@ -206,7 +205,8 @@ export class PresenceQueue {
     const waiting = this.#options.isKnown(raw.nodeId) ? this.#known : this.#strangers;
     // Copy the bytes, because a view would keep the whole receive buffer alive.
     waiting.set(raw.nodeId, { ...raw, payload: Buffer.from(raw.payload) });
-    dropOldest(this.#strangers, STRANGERS_MAX);
+    const [oldest] = this.#strangers.keys();
+    if (oldest !== undefined && this.#strangers.size > STRANGERS_MAX) this.#strangers.delete(oldest);
   }
 
   clear(): void {

@@ -1,4 +1,4 @@
-import { dropOldest } from "../../../platform/lru-cache.ts";
+import { LRUCache } from "lru-cache";
 import { isNewerEpoch, OWN_CONNECTION, type PresenceBody, type PresenceMessage } from "../presence.ts";
 
 /**
@@ -61,8 +61,8 @@ interface PeerRecord {
   presence: PresenceBody | null;
   /** What each broker says about the node in this epoch, by broker name. */
   readonly statements: Map<string, Statement>;
-  /** The node's connections in this epoch that are known to have ended, newest last. */
-  readonly ended: Set<number>;
+  /** The node's connections in this epoch that are known to have ended. */
+  readonly ended: LRUCache<number, true>;
   up: boolean;
   suspect: boolean;
   downSinceMs: number;
@@ -240,7 +240,7 @@ function newRecord({ nodeId, epoch }: PresenceMessage, nowMs: number): PeerRecor
     revision: -1,
     presence: null,
     statements: new Map(),
-    ended: new Set(),
+    ended: new LRUCache({ max: ENDED_MAX }),
     up: false,
     suspect: false,
     downSinceMs: nowMs,
@@ -270,8 +270,7 @@ function takePresence(record: PeerRecord, broker: string, connection: number, is
 }
 
 function endConnection({ statements, ended }: PeerRecord, broker: string, connection: number): void {
-  ended.add(connection);
-  dropOldest(ended, ENDED_MAX);
+  ended.set(connection, true);
   for (const [name, present] of statements) if (present.connection === connection) statements.set(name, GONE);
   if (!statements.has(broker)) statements.set(broker, GONE);
 }

@@ -1,7 +1,7 @@
 import { hash } from "node:crypto";
 import { existsSync, rmdirSync, statfsSync, statSync } from "node:fs";
+import { LRUCache } from "lru-cache";
 import { invariant } from "../../../platform/invariant.ts";
-import { LruCache } from "../../../platform/lru-cache.ts";
 import {
   PAGE_BYTES,
   PINNED_WAL_FRAMES_MIN,
@@ -318,10 +318,10 @@ const CACHED_TEXT_MAX = 16 * 1024;
 class StatementCache {
   readonly #connection: SqliteConnection;
   readonly #internals: EngineInternals;
-  readonly #statements = new LruCache<CachedStatement>({
-    countMax: STATEMENT_CACHE_COUNT_MAX,
-    sizeMax: STATEMENT_CACHE_BYTES_MAX,
-    onEvict: ({ prepared }) => prepared.finalize(),
+  readonly #statements = new LRUCache<string, CachedStatement>({
+    max: STATEMENT_CACHE_COUNT_MAX,
+    maxSize: STATEMENT_CACHE_BYTES_MAX,
+    dispose: ({ prepared }) => prepared.finalize(),
   });
 
   constructor(connection: SqliteConnection, internals: EngineInternals) {
@@ -352,7 +352,7 @@ class StatementCache {
     if (prepared === null) return null;
     if (author === "user") this.#internals.journal(prepared);
     const statement = { prepared, verb: readSqlShape(sql).verb };
-    if (sql.length <= CACHED_TEXT_MAX) this.#statements.set(sql, statement, sql.length);
+    if (sql.length <= CACHED_TEXT_MAX) this.#statements.set(sql, statement, { size: sql.length });
     return statement;
   }
 }

@@ -1,5 +1,5 @@
+import { LRUCache } from "lru-cache";
 import type { ErrorCode } from "../../../platform/errors.ts";
-import { LruCache } from "../../../platform/lru-cache.ts";
 import { TOKENS_MAX } from "../data/limits.ts";
 import type { StatementResult } from "../data/types.ts";
 import { hideReserved } from "./hide-reserved.ts";
@@ -63,7 +63,7 @@ const RESERVED_PREFIX = "_trivet_";
 const CACHED_LENGTH_MAX = 4096;
 const CACHE_COUNT_MAX = 512;
 const CACHE_LENGTH_MAX = 128 * CACHED_LENGTH_MAX;
-const recent = new LruCache<SqlCheck>({ countMax: CACHE_COUNT_MAX, sizeMax: CACHE_LENGTH_MAX });
+const recent = new LRUCache<string, SqlCheck>({ max: CACHE_COUNT_MAX, maxSize: CACHE_LENGTH_MAX });
 
 /** Checks whether a statement may enter the log. The result depends only on `sql`. */
 export function checkStatement(sql: string): SqlCheck {
@@ -71,7 +71,8 @@ export function checkStatement(sql: string): SqlCheck {
   const known = recent.get(sql);
   if (known !== undefined) return known;
   const check = checkText(sql);
-  recent.set(sql, check, sql.length);
+  // The cache throws if a size is 0.
+  recent.set(sql, check, { size: Math.max(1, sql.length) });
   return check;
 }
 
