@@ -25,7 +25,7 @@ const FOLDERS = {
   },
   "core/config": {
     folders: ["platform/codec.ts"],
-    packages: ["node:net", "node:path", "js-yaml", "valibot"],
+    packages: ["node:net", "node:path", "js-yaml", "leven", "valibot"],
   },
   "core/raft": { folders: ["platform/invariant.ts"] },
   "core/log": { folders: ["core/raft/types.ts", "platform"], packages: ["node:zlib"] },

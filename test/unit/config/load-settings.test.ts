@@ -520,6 +520,8 @@ t.test("nearestWord() corrects typos, and suggests nothing for unrelated words",
   t.equal(nearestWord("agnet", words), "agent");
   t.equal(nearestWord("statu", words), "status");
   t.equal(nearestWord("sqll", words), "sql");
+  t.equal(nearestWord("slq", words), "sql", "a swap is one typo");
+  t.equal(nearestWord("ssh", words), undefined, "two typos are too many for a short word");
   t.equal(nearestWord("x", words), undefined);
   t.equal(nearestWord("backup", words), undefined);
 });
