@@ -25,7 +25,7 @@ const FOLDERS = {
   },
   "core/config": {
     folders: ["platform/codec.ts"],
-    packages: ["node:net", "node:path", "js-yaml", "leven", "valibot"],
+    packages: ["node:net", "node:path", "ipaddr.js", "js-yaml", "leven", "valibot"],
   },
   "core/raft": { folders: ["platform/invariant.ts"] },
   "core/log": { folders: ["core/raft/types.ts", "platform"], packages: ["node:zlib"] },
@@ -34,7 +34,7 @@ const FOLDERS = {
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },
-  "core/tls": { folders: ["platform"], packages: ["node:*", "@noble/curves/*"] },
+  "core/tls": { folders: ["platform"], packages: ["node:*", "@noble/curves/*", "ipaddr.js"] },
   "core/bus": {
     layers: [".", "encryption", "datagrams", "broker", "mesh", "requests", "bus.ts"],
     folders: ["core/tls", "platform"],

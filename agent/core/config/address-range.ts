@@ -1,4 +1,5 @@
 import { isIPv4 } from "node:net";
+import ipaddr from "ipaddr.js";
 
 /** Checks the IPv4 ranges of Kubernetes' pods and Services. A range is written as in `10.42.0.0/16`. */
 
@@ -18,31 +19,45 @@ export function isServiceRange(text: string): boolean {
   return /\/(?:1[2-9]|2[0-4])$/.test(text) && isPrivateRange(text);
 }
 
-/** True if two ranges have an address in common. A single address may stand for a range. */
+/** True if two valid ranges have an address in common. A single address may stand for a range. */
 export function isOverlapping(one: string, other: string): boolean {
-  return isWithin(one, other) || isWithin(other, one);
+  const asRange = (text: string): string => (isIPv4(text) ? `${text}/32` : text);
+  const [a, b] = [asRange(one), asRange(other)];
+  return isWithin(a, b) || isWithin(b, a);
 }
 
-/** False for the first and the last address of a network, such as `192.168.1.0/24` and `192.168.1.255/24`. */
+/** True for an address with a prefix length, unless it is its network's first or last, such as `192.168.1.0/24` or `192.168.1.255/24`. */
 export function isHostAddress(cidr: string): boolean {
-  const { first, size } = boundsOf(cidr);
-  return ![0, size - 1].includes(first % size);
+  if (!isCidr(cidr)) return false;
+  return (
+    !isAt(cidr, ipaddr.IPv4.networkAddressFromCIDR(cidr)) &&
+    !isAt(cidr, ipaddr.IPv4.broadcastAddressFromCIDR(cidr))
+  );
 }
 
 /** False also for a range that does not begin at its first address, such as `10.42.0.1/16`. */
 function isPrivateRange(text: string): boolean {
-  if (!isIPv4(text.replace(/\/\d+$/, ""))) return false;
-  const { first, size } = boundsOf(text);
-  return first % size === 0 && PRIVATE_RANGES.some((range) => isWithin(text, range));
+  if (!isCidr(text)) return false;
+  return (
+    isAt(text, ipaddr.IPv4.networkAddressFromCIDR(text)) &&
+    PRIVATE_RANGES.some((range) => isWithin(text, range))
+  );
+}
+
+/** Accepts only plain decimal notation. `ipaddr.js` also parses `012.0.0.1`, `0xa.0.0.1` and `10.1`, which other programs read differently. */
+function isCidr(text: string): boolean {
+  return isIPv4(/^(.*)\/(?:[12]?\d|3[0-2])$/.exec(text)?.[1] ?? "");
+}
+
+function isAt(cidr: string, address: ipaddr.IPv4): boolean {
+  return cidr.startsWith(`${address}/`);
 }
 
 function isWithin(inner: string, outer: string): boolean {
-  const [a, b] = [boundsOf(inner), boundsOf(outer)];
-  return a.first >= b.first && a.first + a.size <= b.first + b.size;
-}
-
-function boundsOf(range: string): { readonly first: number; readonly size: number } {
-  const [address = "", prefix = 32] = range.split("/");
-  const first = address.split(".").reduce((sum, part) => 256 * sum + Number(part), 0);
-  return { first, size: 2 ** (32 - Number(prefix)) };
+  if (!isCidr(inner) || !isCidr(outer)) return false;
+  const [[address, prefix], [network, networkPrefix]] = [
+    ipaddr.IPv4.parseCIDR(inner),
+    ipaddr.IPv4.parseCIDR(outer),
+  ];
+  return prefix >= networkPrefix && address.match(network, networkPrefix);
 }

@@ -1,6 +1,6 @@
 import { isIP, isIPv4, isIPv6 } from "node:net";
 import { resolve } from "node:path";
-import { isPodRange, isServiceRange, PRIVATE_RANGES } from "./address-range.ts";
+import { isHostAddress, isPodRange, isServiceRange, PRIVATE_RANGES } from "./address-range.ts";
 import { formatDuration, parseDuration, UNIT_MS } from "./duration.ts";
 
 /** Defines how a setting is parsed. The input is a string, or a YAML list or map. A list in an environment variable is comma-separated. */
@@ -192,10 +192,8 @@ export const optionalNetworkAddress: SettingKind<NetworkAddress | null> = {
   allowed: 'the value must be an IPv4 host address with a prefix length, such as 192.168.1.50/24, or "off"',
   parse(found) {
     if (isOff(found)) return null;
-    const [, address = "", bits] = /^(.+)\/([89]|[12]\d|30)$/.exec(String(found)) ?? [];
-    const size = 2 ** (32 - Number(bits));
-    const host = address.split(".").reduce((sum, part) => 256 * sum + Number(part), 0) % size;
-    return isIPv4(address) && host > 0 && host < size - 1 ? { address, prefix: Number(bits) } : undefined;
+    const [cidr = "", address = "", bits] = /^(.+)\/([89]|[12]\d|30)$/.exec(String(found)) ?? [];
+    return isHostAddress(cidr) ? { address, prefix: Number(bits) } : undefined;
   },
 };
 

@@ -1,5 +1,7 @@
 import { createHash, type KeyObject, randomBytes, sign } from "node:crypto";
 import { isIP, isIPv4 } from "node:net";
+import ipaddr from "ipaddr.js";
+import { withoutBrackets } from "../../platform/text.ts";
 
 /** A minimal ASN.1 DER writer (X.690) for certificates. Parsing is left to Node's OpenSSL. */
 const TAG = {
@@ -218,14 +220,9 @@ function subjectPublicKeyInfo(publicKey: KeyObject): Buffer {
   return publicKey.export({ type: "spki", format: "der" });
 }
 
-/** The 4 or 16 bytes of an IP address. */
+/** The 4 or 16 bytes of an IP address. Throws if `address` is not one. */
 export function ipBytes(address: string): Buffer {
-  if (isIPv4(address)) return Buffer.from(address.split(".").map(Number));
-  // The URL parser normalizes the many spellings of an IPv6 address (RFC 5952).
-  const [head = "", tail = ""] = new URL(`http://[${address}]`).hostname.slice(1, -1).split("::").map(digits);
-  return Buffer.from(head + tail.padStart(32 - head.length, "0"), "hex");
-}
-
-function digits(groups: string): string {
-  return groups.replace(/\w+:?/g, (group) => group.replace(":", "").padStart(4, "0"));
+  // The URL parser normalizes an IPv6 address first, because `ipaddr.js` would read `::1.2.3.4` as `::ffff:1.2.3.4`.
+  const normal = isIPv4(address) ? address : withoutBrackets(new URL(`http://[${address}]`).hostname);
+  return Buffer.from(ipaddr.parse(normal).toByteArray());
 }

@@ -73,6 +73,7 @@ t.test("ipBytes() accepts every notation", (t) => {
     "fe80::a:0:1": "fe800000000000000000000a00000001",
     "1:2:3:4:5:6:7:ABCD": "0001000200030004000500060007abcd",
     "1::": `0001${"0".repeat(28)}`,
+    "::1.2.3.4": "00000000000000000000000001020304",
     "::ffff:1.2.3.4": "00000000000000000000ffff01020304",
   };
   for (const [address, hex] of Object.entries(cases)) t.equal(ipBytes(address).toString("hex"), hex, address);
