@@ -5,8 +5,8 @@ import type { Backlog } from "./backlog.ts";
 import { HEADER_LIST_BYTES_MAX, HeaderDecoder, type Headers } from "./hpack.ts";
 
 /**
- * The server side of HTTP/2 (RFC 9113), as far as gRPC needs it. `node:http2` is not used, because it costs several times as much per call
- * and rejects the `:authority` that many etcd clients send. Every protocol error ends the whole connection, as section 5.4.1 allows.
+ * The server side of HTTP/2 (RFC 9113), as far as gRPC needs it. `node:http2` is not used, because a put takes 40 to 69 % more CPU on it,
+ * and it rejects the `:authority` that older etcd clients send. Every protocol error ends the whole connection, as section 5.4.1 allows.
  */
 
 const PREFACE = Buffer.from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
