@@ -2,7 +2,8 @@ import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/membersh
 import { type Problem, problemsOf } from "../core/membership/view/problems.ts";
 import { describeTime } from "../core/placement/plan/explain.ts";
 import { describeBytes } from "../core/placement/score.ts";
-import { drawTable, printable } from "../platform/text-table.ts";
+import { printable } from "../platform/text.ts";
+import { drawTable } from "../platform/text-table.ts";
 import type { DevicesReport } from "../services/devices/device-broker.ts";
 import { describeNote, problemIdOf } from "../services/fleet/site/fleet-note.ts";
 import type { FleetReport, SoftwareReport } from "../services/fleet/site/fleet-report.ts";

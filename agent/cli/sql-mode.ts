@@ -1,6 +1,7 @@
 import { count } from "../platform/count.ts";
 import { type JsonValue, writeJson } from "../platform/json/write-json.ts";
-import { drawTable, printable } from "../platform/text-table.ts";
+import { printable } from "../platform/text.ts";
+import { drawTable } from "../platform/text-table.ts";
 
 /** The output formats, named as in the sqlite3 shell. */
 export type SqlMode = keyof typeof MODES;

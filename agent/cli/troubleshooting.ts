@@ -1,7 +1,7 @@
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { entryOf, type ProblemId } from "../core/membership/view/problems.ts";
-import { printable } from "../platform/text-table.ts";
+import { printable } from "../platform/text.ts";
 
 /** A checkout and the npm package have the documentation beside `dist/`. The Debian package has it in the system's directory. */
 const PLACES = [join(import.meta.dirname, "../docs"), "/usr/share/doc/trivet/docs"];

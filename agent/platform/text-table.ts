@@ -23,14 +23,6 @@ export function drawTable(columns: readonly TextColumn[], rows: readonly (readon
   return [drawRow(titles), widths.map((width) => "-".repeat(width)).join("  "), ...rows.map(drawRow)];
 }
 
-/** Escapes control characters, so that the text can neither break a table nor control the terminal. */
-export function printable(text: string): string {
-  return text.replace(/\p{Cc}|\p{Zl}|\p{Zp}|\p{Bidi_Control}/gu, (character) => {
-    const short = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }[character];
-    return short ?? `\\u${(character.codePointAt(0) ?? 0).toString(16).padStart(4, "0")}`;
-  });
-}
-
 /** Counts code points rather than terminal cells, so wide characters misalign their row. */
 function widthOf(text: string): number {
   return [...text].length;

@@ -10,3 +10,11 @@ export function decodeUtf8(bytes: Buffer): string {
 export function withoutBrackets(hostname: string): string {
   return hostname.replace(/^\[(.*)\]$/, "$1");
 }
+
+/** Escapes control characters, so that the text can neither break a table nor control the terminal. */
+export function printable(text: string): string {
+  return text.replace(/\p{Cc}|\p{Zl}|\p{Zp}|\p{Bidi_Control}/gu, (character) => {
+    const short = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }[character];
+    return short ?? `\\u${(character.codePointAt(0) ?? 0).toString(16).padStart(4, "0")}`;
+  });
+}

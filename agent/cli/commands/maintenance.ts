@@ -1,4 +1,5 @@
-import { drawTable, printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
+import { drawTable } from "../../platform/text-table.ts";
 import type { RunningAgent } from "../../services/maintenance.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, ONE_API_FLAG, resolveApis } from "../api-flags.ts";

@@ -1,6 +1,7 @@
 import { type NodeSummary, partOf } from "../../core/membership/view/node-summaries.ts";
 import { describeBytes } from "../../core/placement/score.ts";
-import { alignedRight, drawTable, printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
+import { alignedRight, drawTable } from "../../platform/text-table.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, ONE_API_FLAG } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";

@@ -8,7 +8,7 @@ import type { RecoveryPlan } from "../../core/membership/lifecycle/recovery.ts";
 import type { Loaded, LoadRequest } from "../../core/replica/sql-service.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { count } from "../../platform/count.ts";
-import { printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, ONE_API_FLAG, resolveApis } from "../api-flags.ts";

@@ -1,6 +1,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { describeHealth } from "../../core/membership/view/health.ts";
-import { LiveScreen, printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
+import { LiveScreen } from "../../platform/text-table.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import { requestApi } from "../api-client.ts";

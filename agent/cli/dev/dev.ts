@@ -4,13 +4,8 @@ import { basename, dirname, join, relative, resolve } from "node:path";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import {
-  alignedRight,
-  drawTable,
-  LiveScreen,
-  printable,
-  type TextColumn,
-} from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
+import { alignedRight, drawTable, LiveScreen, type TextColumn } from "../../platform/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { ADMIN_KUBECONFIG } from "../../privileged/kubernetes-host/host.ts";
 import { DEFAULT_API } from "../api-flags.ts";

@@ -7,7 +7,7 @@ import { type ParsedArguments, printResult, UsageError } from "../../cli/command
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
 import { count } from "../../platform/count.ts";
-import { printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
 import { NODE_NAME } from "../../services/kubernetes/box-layout.ts";
 import { formatYaml } from "../fleet/document-file.ts";
 import { knownFleet, knownSite, toText } from "../fleet/fleet-file.ts";

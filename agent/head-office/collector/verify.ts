@@ -11,7 +11,7 @@ import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { count } from "../../platform/count.ts";
-import { printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { SiteView, TableView, Verified } from "../database/views.ts";
 import { COMMAND_HEADER, DEFAULT_ADDRESS, readToken, TOKEN_FILE } from "./web-server.ts";

@@ -11,7 +11,7 @@ import {
 import { YES_FLAG } from "../../cli/confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
 import { idOfKey } from "../../services/fleet/signature.ts";
 import { collect } from "../collector/collect.ts";
 import { QUERY_FLAGS, query } from "../collector/query.ts";

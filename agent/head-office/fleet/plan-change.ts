@@ -1,5 +1,6 @@
 import { count } from "../../platform/count.ts";
-import { drawTable, printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
+import { drawTable } from "../../platform/text-table.ts";
 import { ARCHITECTURES } from "../../services/fleet/artifact-policy.ts";
 import {
   desiredBroker,

@@ -4,7 +4,8 @@ import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.
 import { describeSoftware, fleetLines } from "../../cli/format-status.ts";
 import { installedEntryOf } from "../../cli/troubleshooting.ts";
 import { count } from "../../platform/count.ts";
-import { drawTable, printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
+import { drawTable } from "../../platform/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";

@@ -1,5 +1,5 @@
 import { basename } from "node:path";
-import { printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import { type FleetReport, hashDocument, isGap } from "../../services/fleet/site/fleet-report.ts";
 import type { PolledSite } from "./fleet-broker.ts";

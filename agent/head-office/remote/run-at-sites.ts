@@ -12,7 +12,7 @@ import {
 } from "../../cli/command.ts";
 import { formatResult, SQL_MODES } from "../../cli/sql-mode.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { knownFleet } from "../fleet/fleet-file.ts";
 import { LOGIN_FLAGS, parseSitesFlag } from "../fleet/with-broker.ts";

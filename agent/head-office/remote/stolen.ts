@@ -3,7 +3,7 @@ import { type ParsedArguments, printResult, UsageError } from "../../cli/command
 import { askToType, canAsk, LOCKED_OUT } from "../../cli/confirm.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
-import { printable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { type FleetDocument, isSealedValue } from "../../services/fleet/document/fleet-document.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";

@@ -1,7 +1,8 @@
 import t from "tap";
 import { completeNames } from "../../../agent/cli/sql/sql-prompt.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "../../../agent/cli/sql/sql-text.ts";
-import { drawTable, printable } from "../../../agent/platform/text-table.ts";
+import { printable } from "../../../agent/platform/text.ts";
+import { drawTable } from "../../../agent/platform/text-table.ts";
 import { fc } from "../../harness/fast-check.ts";
 
 t.test("splitStatements() ends statements where SQLite does", async (t) => {
