@@ -1,7 +1,7 @@
 import { count } from "../platform/count.ts";
 import { type JsonValue, writeJson } from "../platform/json/write-json.ts";
 import { printable } from "../platform/text.ts";
-import { drawTable } from "../platform/text-table.ts";
+import { drawTable, widthOf } from "../platform/text-table.ts";
 
 /** The output formats, named as in the sqlite3 shell. */
 export type SqlMode = keyof typeof MODES;
@@ -51,12 +51,12 @@ function formatLines(result: SqlResult): readonly string[] {
   const { columns, types = [], values = [] } = result;
   if (columns === undefined) return formatTable(result);
   const titles = columns.map(printable);
-  const width = Math.max(LINE_TITLE_MIN, ...titles.map((title) => title.length));
+  const width = Math.max(LINE_TITLE_MIN, ...titles.map(widthOf));
   return values.flatMap((row, nth) => [
     ...(nth === 0 ? [] : [""]),
     ...titles.map((title, at) => {
       const lines = (formatValue(row[at], types[at]) ?? "").split("\n");
-      return `${title.padStart(width)} = ${lines.map(printable).join("\n")}`;
+      return `${" ".repeat(width - widthOf(title))}${title} = ${lines.map(printable).join("\n")}`;
     }),
   ]);
 }

@@ -1,3 +1,6 @@
+// Loading this library takes about 6 MB, so only commands may import this file, and the agent must not.
+import stringWidth from "string-width";
+
 /** A column that is given as a plain string is left-aligned. */
 export type TextColumn = string | { readonly title: string; readonly align: "left" | "right" };
 
@@ -23,9 +26,21 @@ export function drawTable(columns: readonly TextColumn[], rows: readonly (readon
   return [drawRow(titles), widths.map((width) => "-".repeat(width)).join("  "), ...rows.map(drawRow)];
 }
 
-/** Counts code points rather than terminal cells, so wide characters misalign their row. */
-function widthOf(text: string): number {
-  return [...text].length;
+/** Returns the number of terminal cells that the text takes. A Japanese character takes two, and a combining accent none. */
+export function widthOf(text: string): number {
+  // Measure in pieces, because on Node 20 the time of `Intl.Segmenter` is quadratic: 100,000 characters would take many seconds.
+  return (text.match(/.{1,1000}/gsu) ?? []).reduce((width, piece) => width + stringWidth(piece), 0);
+}
+
+/** Returns the start of the text that fits into `widthMax` terminal cells. */
+export function cutToWidth(text: string, widthMax: number): string {
+  let [start, width] = ["", 0];
+  for (const { segment } of new Intl.Segmenter().segment(text)) {
+    width += stringWidth(segment);
+    if (width > widthMax) break;
+    start += segment;
+  }
+  return start;
 }
 
 const ESCAPE = "\u001b[";
@@ -44,9 +59,7 @@ export class LiveScreen {
 
   show(lines: readonly string[]): void {
     const { columns, rows } = process.stdout;
-    const fitting = lines
-      .slice(0, Math.max(1, rows - 1))
-      .map((line) => [...line].slice(0, columns - 1).join(""));
+    const fitting = lines.slice(0, Math.max(1, rows - 1)).map((line) => cutToWidth(line, columns - 1));
     const text = fitting.map((line) => `${line}${ERASE_TO_LINE_END}\n`).join("");
     if (text === this.#last) return;
     if (this.#last === "") process.once("exit", () => process.stdout.write(SHOW_CURSOR));

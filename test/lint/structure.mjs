@@ -187,7 +187,11 @@ const FOLDERS = {
 
 const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)"|\bimport\(\s*"([^"\n]+)"/gm;
 /** Packages that only one file may import. Everything else uses that file. */
-const WRAPPED = { "cbor-x/decode": "platform/codec.ts", "cbor-x/encode": "platform/codec.ts" };
+const WRAPPED = {
+  "cbor-x/decode": "platform/codec.ts",
+  "cbor-x/encode": "platform/codec.ts",
+  "string-width": "platform/text-table.ts",
+};
 /** Packages that every folder may import, unless it may import no packages at all. */
 const COMMON = ["lru-cache"];
 

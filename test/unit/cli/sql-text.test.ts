@@ -2,7 +2,7 @@ import t from "tap";
 import { completeNames } from "../../../agent/cli/sql/sql-prompt.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "../../../agent/cli/sql/sql-text.ts";
 import { printable } from "../../../agent/platform/text.ts";
-import { drawTable } from "../../../agent/platform/text-table.ts";
+import { cutToWidth, drawTable } from "../../../agent/platform/text-table.ts";
 import { fc } from "../../harness/fast-check.ts";
 
 t.test("splitStatements() ends statements where SQLite does", async (t) => {
@@ -95,6 +95,29 @@ t.test("drawTable() aligns columns, wide characters outside the basic plane too"
       ["100", "ab"],
     ]),
     ["  n  name", "---  ----", "  1  𝄞", "100  ab"],
+  );
+});
+
+t.test("drawTable() gives Japanese characters two cells, and combining accents none", async (t) => {
+  const rows = [
+    ["東京駅前店", "1"],
+    ["ﾄｳｷｮｳ", "2"],
+    ["cafe\u0301", "3"],
+  ];
+  t.same(drawTable(["店名", "n"], rows), [
+    "店名        n",
+    "----------  -",
+    "東京駅前店  1",
+    "ﾄｳｷｮｳ       2",
+    "cafe\u0301        3",
+  ]);
+  t.equal(drawTable(["n"], [["東".repeat(2_500)]])[1], "-".repeat(5_000), "a long cell");
+});
+
+t.test("cutToWidth() keeps only the characters that fit completely", async (t) => {
+  t.same(
+    [0, 1, 2, 3, 9].map((width) => cutToWidth("a東京", width)),
+    ["", "a", "a", "a東", "a東京"],
   );
 });
 
