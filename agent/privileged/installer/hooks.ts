@@ -7,11 +7,8 @@ import { systemErrorCode, unlessMissing } from "../../platform/files/directory.t
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
-  dueErrorState,
   isPhase,
   leftBehind,
-  MENDER_ERROR_STATES,
-  MENDER_STATES,
   mayFail,
   type Outcome,
   PHASES,
@@ -21,9 +18,8 @@ import {
 } from "../../services/update/transaction.ts";
 
 /**
- * A hook script. A hook directory has one folder per phase, and may also hold state scripts written for the Mender updater. A hook in a
- * later directory overrides a hook of the same name in an earlier one. No file is skipped silently: `checkHooks` rejects every file that
- * would not run, unless the file is clearly not a hook.
+ * A hook script. A hook directory has one folder per phase. A hook in a later directory overrides a hook of the same name in an earlier
+ * one. No file is skipped silently: `checkHooks` rejects every file that would not run, unless the file is clearly not a hook.
  */
 interface Hook {
   readonly name: string;
@@ -32,16 +28,20 @@ interface Hook {
 
 /** Matches hidden files and the backup files of package managers and editors. */
 const LEFTOVER = /^[.#]|~$|\.(?:(?:dpkg|ucf)-\w+|rpm\w+|bak|disabled|old|orig|save|swp)$/;
-/** Files that are allowed next to the phase folders: documentation, shared code, and Mender's script format version. */
-const NO_HOOK = /^(?:README.*|lib|version)$/;
+/** Files that are allowed next to the phase folders: documentation and shared code. */
+const NO_HOOK = /^(?:README.*|lib)$/;
 /** A symbolic link to this path disables a hook. */
 const NOTHING = "/dev/null";
 
-/** Returns a phase's hooks in execution order: those in its folder sorted by name, then the Mender scripts. */
+/** Returns a phase's hooks in execution order, which is by name. */
 export async function findHooks(directories: readonly string[], phase: Phase): Promise<readonly Hook[]> {
-  const own = await hooksIn(directories.map((directory) => join(directory, phase)));
-  const mender = (MENDER_STATES[phase] ?? []).map((state) => hooksIn(directories, `${state}_`));
-  return [...own, ...(await Promise.all(mender)).flat()];
+  const byName = new Map<string, Hook>();
+  for (const hook of await listEntries(directories.map((directory) => join(directory, phase)))) {
+    if (LEFTOVER.test(hook.name)) continue;
+    if ((await resolveLinks(hook.path)) === NOTHING) byName.delete(hook.name);
+    else byName.set(hook.name, hook);
+  }
+  return [...byName.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
 }
 
 /** Rejects with `hook-unusable` if a file would never run or is not executable. Logs the backup files that it ignores. */
@@ -53,38 +53,23 @@ export async function checkHooks(directories: readonly string[], logger: Logger)
       throw unusable(`${path} must be a directory that contains the hooks for that phase.`);
   const inPhases = await listEntries(folders);
   const targets = await Promise.all(inPhases.map(({ path }) => resolveLinks(path)));
-  const states = [...Object.values(MENDER_STATES).flat(), ...Object.keys(MENDER_ERROR_STATES)];
   for (const { name, path } of [...top, ...inPhases])
     if (LEFTOVER.test(name))
       logger.log("warn", "Ignoring a hidden or backup file in a hook directory.", { path });
   for (const { name, path } of top) {
-    const isKnown = isPhase(name) || states.some((state) => name.startsWith(`${state}_`));
-    if (isKnown || LEFTOVER.test(name) || NO_HOOK.test(name)) continue;
+    if (isPhase(name) || LEFTOVER.test(name) || NO_HOOK.test(name)) continue;
     const target = await resolveLinks(path);
     if (target === NOTHING || targets.includes(target)) continue;
     throw unusable(
       `${path} would never run. Remove it, or move it to lib/ (for shared code) or to a phase directory: ${PHASES.join(", ")}.`,
     );
   }
-  const found = await Promise.all([
-    ...PHASES.map((phase) => findHooks(directories, phase)),
-    ...Object.keys(MENDER_ERROR_STATES).map((state) => hooksIn(directories, `${state}_`)),
-  ]);
+  const found = await Promise.all(PHASES.map((phase) => findHooks(directories, phase)));
   for (const { path } of found.flat())
     if (!(await isRunnable(path)))
       throw unusable(
         `The hook ${path} is not executable. Run chmod +x on it, or link it to ${NOTHING} to disable it.`,
       );
-}
-
-async function hooksIn(directories: readonly string[], prefix = ""): Promise<readonly Hook[]> {
-  const byName = new Map<string, Hook>();
-  for (const hook of await listEntries(directories)) {
-    if (!hook.name.startsWith(prefix) || LEFTOVER.test(hook.name)) continue;
-    if ((await resolveLinks(hook.path)) === NOTHING) byName.delete(hook.name);
-    else byName.set(hook.name, hook);
-  }
-  return [...byName.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
 }
 
 async function listEntries(directories: readonly string[]): Promise<readonly Hook[]> {
@@ -149,9 +134,6 @@ export async function runPhase(
   };
   // Check the hooks again, because the update may have installed new ones.
   if (phase === "verify") await checkHooks(places.hooks, logger);
-  const errorState = dueErrorState(transaction);
-  if (errorState !== null)
-    for (const hook of await hooksIn(places.hooks, `${errorState}_`)) await runRegardless(hook);
   let needsReboot = false;
   const hooks = await findHooks(places.hooks, phase);
   // The install hooks existed when the artifact was accepted, but may have been removed since.

@@ -226,35 +226,6 @@ function stepAfter(step: Step, needsReboot: boolean): Step {
   return STEPS[step].next;
 }
 
-/** Maps each phase to the name prefixes of the Mender state scripts that it runs, such as `ArtifactInstall_Enter_10_stop-till`. */
-export const MENDER_STATES: Readonly<Partial<Record<Phase, readonly string[]>>> = {
-  "download-enter": ["Download_Enter"],
-  "download-leave": ["Download_Leave"],
-  "install-enter": ["ArtifactInstall_Enter"],
-  "install-leave": ["ArtifactInstall_Leave"],
-  "reboot-enter": ["ArtifactReboot_Enter"],
-  verify: ["ArtifactReboot_Leave", "ArtifactCommit_Enter"],
-  "commit-leave": ["ArtifactCommit_Leave"],
-  rollback: ["ArtifactRollback_Enter", "ArtifactRollback_Leave"],
-  "rollback-reboot": ["ArtifactRollbackReboot_Enter"],
-  failure: ["ArtifactFailure_Enter", "ArtifactFailure_Leave"],
-};
-
-/** Maps each of Mender's error states to the steps whose failure triggers it. */
-export const MENDER_ERROR_STATES: Readonly<Record<string, readonly Step[]>> = {
-  Download_Error: ["download-enter", "download", "download-leave", "check"],
-  ArtifactInstall_Error: ["install-enter", "install", "install-leave"],
-  ArtifactReboot_Error: ["reboot-enter", "reboot"],
-  ArtifactCommit_Error: ["verify", "commit"],
-};
-
-/** Returns the Mender error state whose scripts must run now, or null. As in Mender, they run before the rollback or failure hooks. */
-export function dueErrorState({ step, failure }: Transaction): string | null {
-  if (failure === null || step !== (STEPS[failure.step].onFailure === "abort" ? "failure" : "rollback"))
-    return null;
-  return Object.entries(MENDER_ERROR_STATES).find(([, steps]) => steps.includes(failure.step))?.[0] ?? null;
-}
-
 /** True if a hook's failure in this phase does not affect the installation. */
 export function mayFail(phase: Phase): boolean {
   return phase !== "rollback" && STEPS[phase].onFailure === "go on";

@@ -149,17 +149,11 @@ t.test(
     await box.hook("own/install/20-second", `${NOTE}; cat "$FW_FILE" > "$FW_STATE_DIR/installed"`);
     await box.write("own/install/20-second.dpkg-old", "left over");
     await symlink("/dev/null", box.path("own/install/30-off"));
-    await box.hook("own/ArtifactCommit_Enter_00_mender", NOTE);
     box.start();
     const { code, stdout, stderr } = await box.install();
     t.equal(code, 0, stderr);
     t.equal(stdout, "app 2 is installed.\n");
-    t.strictSame(await box.ran(), [
-      "install 10-first",
-      "install 20-second",
-      "verify 10-look",
-      "verify ArtifactCommit_Enter_00_mender",
-    ]);
+    t.strictSame(await box.ran(), ["install 10-first", "install 20-second", "verify 10-look"]);
     t.equal(await readFile(box.path("state/hooks/installed"), "utf8"), "2");
     t.match(await box.firmware("status", "--json"), {
       code: 0,
@@ -240,52 +234,37 @@ t.test("it rejects artifacts that it must not install", async (t) => {
   t.equal(await box.ran(), null);
 });
 
-t.test(
-  "it runs hooks with an extension, Mender's error scripts, and those after a failed cleanup",
-  async (t) => {
-    const box = await Installation.create(t);
-    const names = [
-      "install/10-app",
-      "verify/10-printer.sh",
-      "rollback/10-app",
-      "cleanup/20-next",
-      "lib/shared",
-    ];
-    const mender = [
-      "ArtifactCommit_Enter_10_printer.sh",
-      "ArtifactInstall_Error_10_start",
-      "Download_Error_10",
-    ];
-    for (const name of [...names, ...mender]) await box.hook(`own/${name}`, NOTE);
-    for (const name of ["commit/10-fails", "ArtifactCommit_Error_10_fails", "cleanup/10-fails"])
-      await box.hook(`own/${name}`, `${NOTE}; exit 1`);
-    await box.write("own/version", "3");
-    box.start();
-    const ranFor = async (result: RegExp): Promise<unknown> => {
-      await rm(box.path("state/hooks/ran"), { force: true });
-      t.match((await box.install()).stdout, result);
-      return box.ran();
-    };
-    const cleanup = ["cleanup 10-fails", "cleanup 20-next"];
-    t.strictSame(await ranFor(/rolled back because the commit step failed/), [
-      "install 10-app",
-      "verify 10-printer.sh",
-      "verify ArtifactCommit_Enter_10_printer.sh",
-      "commit 10-fails",
-      "rollback ArtifactCommit_Error_10_fails",
-      "rollback 10-app",
-      ...cleanup,
-    ]);
-    await box.hook("own/install/10-app", "exit 1");
-    t.strictSame(await ranFor(/rolled back/), [
-      "rollback ArtifactInstall_Error_10_start",
-      "rollback 10-app",
-      ...cleanup,
-    ]);
-    await box.hook("own/install-enter/10-busy", "exit 1");
-    t.strictSame(await ranFor(/aborted/), ["failure ArtifactInstall_Error_10_start", ...cleanup]);
-  },
-);
+t.test("it runs hooks with an extension, and those after a failed cleanup", async (t) => {
+  const box = await Installation.create(t);
+  const names = [
+    "install/10-app",
+    "verify/10-printer.sh",
+    "rollback/10-app",
+    "cleanup/20-next",
+    "lib/shared",
+  ];
+  for (const name of names) await box.hook(`own/${name}`, NOTE);
+  for (const name of ["commit/10-fails", "cleanup/10-fails"])
+    await box.hook(`own/${name}`, `${NOTE}; exit 1`);
+  box.start();
+  const ranFor = async (result: RegExp): Promise<unknown> => {
+    await rm(box.path("state/hooks/ran"), { force: true });
+    t.match((await box.install()).stdout, result);
+    return box.ran();
+  };
+  const cleanup = ["cleanup 10-fails", "cleanup 20-next"];
+  t.strictSame(await ranFor(/rolled back because the commit step failed/), [
+    "install 10-app",
+    "verify 10-printer.sh",
+    "commit 10-fails",
+    "rollback 10-app",
+    ...cleanup,
+  ]);
+  await box.hook("own/install/10-app", "exit 1");
+  t.strictSame(await ranFor(/rolled back/), ["rollback 10-app", ...cleanup]);
+  await box.hook("own/install-enter/10-busy", "exit 1");
+  t.strictSame(await ranFor(/aborted/), cleanup);
+});
 
 t.test("it refuses an update, and names the file, if a hook would not run", async (t) => {
   const box = await Installation.create(t);
@@ -296,7 +275,6 @@ t.test("it refuses an update, and names the file, if a hook would not run", asyn
   const strays = [
     ["verfiy/10-printer", /own\/verfiy would never run/],
     ["10-printer.sh", /own\/10-printer.sh would never run/],
-    ["Sync_Enter_10_wifi", /Sync_Enter_10_wifi would never run/],
     ["verify", /own\/verify must be a directory/],
     ["rollback/till/10-stop", /own\/rollback\/till is not executable/],
   ] as const;
