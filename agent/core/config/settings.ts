@@ -55,7 +55,7 @@ export interface Setting<T> {
   readonly isSecret?: boolean;
 }
 
-/** Keepalive to the fleet's broker. A ping costs about 100 bytes, which matters on a metered link. AWS IoT Core allows at most 1,200 s. */
+/** Keepalive to the fleet's broker. A ping costs about 100 bytes, which matters on a metered link. */
 export const FLEET_KEEPALIVE_S = { min: 5, default: 300, max: 1_200 } as const;
 
 export type RemoteAccess = "on" | "reader" | "off";

@@ -122,13 +122,7 @@ function until(pending: EventEmitter, event: string, { host, port }: Target, sig
   return once(pending, event, signal && { signal }).finally(() => clearTimeout(timer));
 }
 
-function secure(
-  socket: Socket,
-  { host }: Target,
-  { broker, authorities, certificate }: BrokerAccess,
-): TLSSocket {
-  // AWS IoT Core accepts MQTT on port 443 only with this ALPN protocol.
-  const isAws = /^mqtts:.*\.amazonaws\.com(?:\.cn)?:443$/.test(broker);
+function secure(socket: Socket, { host }: Target, { authorities, certificate }: BrokerAccess): TLSSocket {
   return connectTls({
     socket,
     // `whyUntrusted` verifies the certificate before any data is sent.
@@ -138,7 +132,6 @@ function secure(
     host,
     ...(authorities === null ? {} : { ca: authorities }),
     ...(certificate === null ? {} : { cert: certificate.chain, key: certificate.key }),
-    ...(isAws ? { ALPNProtocols: ["x-amzn-mqtt-ca"] } : {}),
   });
 }
 
