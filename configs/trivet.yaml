@@ -322,11 +322,6 @@
 # to 10000. (TRIVET_BACKUP_KEEP)
 #backup-keep: 7
 
-# `auto`: new nodes may join, and the leader chooses the voters. `manual`: the cluster keeps its
-# original members. Use the same value on every node. The value must be one of manual, auto.
-# (TRIVET_PLACEMENT)
-#placement: auto
-
 # Whether this node may become a voter. With `never`, it is not chosen even if its score is high.
 # The value must be one of auto, never. (TRIVET_VOTER)
 #voter: auto

@@ -368,8 +368,6 @@ export const ERRORS = {
   "member-active": FAILED,
   /** This member has left the cluster and cannot return. With an empty data directory, the node joins as a new member. */
   "member-retired": FAILED,
-  /** The membership cannot change, because the nodes run with the setting `placement: manual`. */
-  "members-fixed": refused(409),
   /** The node is not active in a cluster. `trivet status` shows what it is waiting for. */
   "no-cluster": { outcome: "not-done", http: 409, grpc: NO_LEADER },
   /** Too few of the proposed voters have a copy of the data yet. */

@@ -22,7 +22,7 @@ and where each value comes from.`,
 const TOPICS: readonly Topic[] = [
   { title: "The node", names: /^(?:data|name|cluster|time-zone|label|log-level)$/ },
   { title: "Joining a cluster", names: /^(?:key|token|peer|mqtt|discovery|bootstrap-|certificate-)/ },
-  { title: "Voters and elections", names: /^(?:placement|voter)$|heartbeat|^election-/ },
+  { title: "Voters and elections", names: /^voter$|heartbeat|^election-/ },
   { title: "The HTTP API", names: /^(?:http|socket|site-address|request-|query-|body-)/ },
   { title: "Storage and the stream", names: /^(?:log-retain|disk-|capture|stream-)/ },
   { title: "Backups", names: /^backup-/ },

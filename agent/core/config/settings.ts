@@ -569,12 +569,6 @@ export const SETTINGS = {
     defaultOf: () => 7,
     doc: "number of recent backups that this node keeps",
   },
-  placement: {
-    name: "placement",
-    kind: choice(["manual", "auto"]),
-    defaultOf: (): "manual" | "auto" => "auto",
-    doc: "`auto`: new nodes may join, and the leader chooses the voters. `manual`: the cluster keeps its original members. Use the same value on every node",
-  },
   voter: {
     name: "voter",
     remote: "live",

@@ -210,7 +210,6 @@ export function openMembership(
     node: { version: VERSION, name: settings.name, broker: bus.brokerUrl },
     clusterName: settings.cluster,
     expect: settings.bootstrapExpect,
-    placement: settings.placement,
     hasSeeds: settings.peers.length > 0 || discovery.mayFind,
     timing: {
       heartbeatMs: settings.heartbeatMs,

@@ -46,7 +46,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box is dow
     const program = [...before];
     const etcd = `127.0.0.1:${portOf(2, nth)}`;
     const part = name === "spare" ? ["--voter", "never"] : ["--bootstrap-expect", "3"];
-    const args = ["--placement", "auto", "--etcd", etcd, ...part, ...peers];
+    const args = ["--etcd", etcd, ...part, ...peers];
     const agent = new AgentProcess({
       name,
       directory: join(directory, name),

@@ -11,10 +11,9 @@ import { DEADLINE_MS, until } from "../../harness/until.ts";
 async function twoClusters(t: Test) {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const [http = 0, mqtt = 0, otherHttp = 0, otherMqtt = 0] = await freePorts(4);
-  const auto = ["--placement", "auto"];
-  const first = new AgentProcess({ name: "n1", directory: join(directory, "n1"), http, mqtt, args: auto });
+  const first = new AgentProcess({ name: "n1", directory: join(directory, "n1"), http, mqtt, args: [] });
   const other = { name: "n2", directory: join(directory, "n2"), http: otherHttp, mqtt: otherMqtt };
-  let second = new AgentProcess({ ...other, args: auto });
+  let second = new AgentProcess({ ...other, args: [] });
   t.teardown(async () => {
     await Promise.all([first, second].filter((agent) => agent.isRunning).map((agent) => agent.kill()));
     await rm(directory, { recursive: true });
@@ -25,7 +24,7 @@ async function twoClusters(t: Test) {
   }
   const meet = async (): Promise<AgentProcess> => {
     await second.stop();
-    second = new AgentProcess({ ...other, args: [...auto, "--peer", `mqtts://127.0.0.1:${mqtt}`] });
+    second = new AgentProcess({ ...other, args: ["--peer", `mqtts://127.0.0.1:${mqtt}`] });
     second.start();
     return second;
   };

@@ -13,13 +13,13 @@ const NOTE_IDS = 10_000_000;
 
 /** Starts three voters and a spare. The spare holds no data because it may never vote and the cluster has enough replicas. */
 async function startWithSpare(): Promise<{ readonly cluster: TestCluster; readonly spare: AgentProcess }> {
-  const cluster = await TestCluster.start(3, ["--placement", "auto"]);
+  const cluster = await TestCluster.start(3);
   const brokers = await Promise.all(cluster.agents.map(async (agent) => (await agent.status()).node.broker));
   const [http = 0, mqtt = 0] = await freePorts(2);
   const peers = brokers.flatMap((broker) => (broker === null ? [] : ["--peer", broker]));
   const spare = new AgentProcess({
     ...{ name: "spare", directory: join(cluster.directory, "spare"), http, mqtt },
-    args: ["--placement", "auto", "--voter", "never", ...peers],
+    args: ["--voter", "never", ...peers],
   });
   return { cluster, spare };
 }

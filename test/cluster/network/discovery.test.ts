@@ -19,7 +19,7 @@ t.test("agents without configured peers", { skip: await withoutMulticast() }, as
     const ports = await freePorts(6);
     return ["n1", "n2", "n3"].map((name, nth) => {
       const [http = 0, mqtt = 0] = ports.slice(2 * nth);
-      const args = ["--cluster", cluster, "--placement", "auto", "--discovery", "mdns"];
+      const args = ["--cluster", cluster, "--discovery", "mdns"];
       return new AgentProcess({ name, directory: join(directory, name), http, mqtt, args });
     });
   };

@@ -1,3 +1,4 @@
+import { ClusterPlanner } from "../../../agent/core/membership/controller/cluster-planner.ts";
 import { MembershipCheck } from "../../../agent/core/membership/controller/join.ts";
 import { openOrRepairStorage, type Storage } from "../../../agent/core/membership/data/open-storage.ts";
 import { Member } from "../../../agent/core/membership/lifecycle/member.ts";
@@ -18,6 +19,7 @@ import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import { IdlePlanner } from "../../harness/idle-planner.ts";
 import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { BusRefusals } from "../faults/bus-refusals.ts";
 import type { Machine } from "./machine.ts";
@@ -101,9 +103,9 @@ export class SimProcess {
     return this.#services?.objects ?? null;
   }
 
-  /** See `Member.openCluster`. */
+  /** See `Member.openCluster`. A cluster whose members an `Operator` chooses is not open. */
   get openCluster(): Member["openCluster"] {
-    return this.#member?.openCluster ?? null;
+    return this.#machine.env.mix.placement.policy && (this.#member?.openCluster ?? null);
   }
 
   get sql(): Services["sql"] | null {
@@ -232,7 +234,10 @@ export class SimProcess {
       upgradeDelayMs: () => 5_000,
       feedLimits: env.mix.objects.limits,
       diskWatch,
-      placement: policy && { self: () => this.#self(), policy },
+      createPlanner: (parts) =>
+        policy === null
+          ? new IdlePlanner(parts)
+          : new ClusterPlanner({ ...parts, self: () => this.#self(), policy }),
       keys: PROVISIONAL_KEYS,
       onEnded: () => undefined,
       bus: this.#transport,

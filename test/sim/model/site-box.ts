@@ -287,7 +287,7 @@ class SiteProcess implements MemberStorage {
       upgradeDelayMs: () => 3_600_000,
       node: { version: "1", name: `n${number}`, broker: null },
       services: new Services(),
-      ...{ clusterName: "shop", token: null, expect, placement: "auto", hasSeeds: true, timing: TIMING },
+      ...{ clusterName: "shop", token: null, expect, hasSeeds: true, timing: TIMING },
       ...{ logRetainBytes: 100_000, storage: this, clock, random, logger, onFailed, keys: PROVISIONAL_KEYS },
       // `Membership` uses nothing else of these two here.
       data: this.#directory as unknown as DataDirectory,

@@ -27,6 +27,7 @@ import { isTrivetError, messageOf } from "../../../agent/platform/trivet-error.t
 import { noControl } from "../../harness/api/no-control.ts";
 import { noDatabase } from "../../harness/api/no-database.ts";
 import { sampleScore } from "../../harness/api/sample-score.ts";
+import { IdlePlanner } from "../../harness/idle-planner.ts";
 import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import type { Order, OrderAnswer } from "./member-orders.ts";
@@ -151,7 +152,7 @@ function takePart(clusterId: string, recovered: typeof opened.recovered, isFound
     },
     ...{ clusterId, memberId: data.memberId, log: opened.log, store: opened.store, recovered, isFounder },
     epoch: data.epoch,
-    placement: null,
+    createPlanner: (parts) => new IdlePlanner(parts),
     keys: PROVISIONAL_KEYS,
     onEnded: () => undefined,
     ...{ logRetainBytes: settings.logRetainBytes, diskWatch, bus, clock, random, logger, onFailed: fail },

@@ -102,7 +102,6 @@ t.test("loadSettings() has a default for everything", async (t) => {
     backupRecipient: null,
     backupIntervalS: 86_400,
     backupKeep: 7,
-    placement: "auto",
     voter: "auto",
     labels: {},
     logLevel: "info",

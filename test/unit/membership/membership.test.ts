@@ -58,7 +58,7 @@ for (const { expect, state, listenersMin } of [
       node: { version: "1", name: "a", broker: null },
       services: new Services(),
       token: null,
-      ...{ clusterName: "one", expect, placement: "auto" as const, hasSeeds: false, logRetainBytes: 1 << 20 },
+      ...{ clusterName: "one", expect, hasSeeds: false, logRetainBytes: 1 << 20 },
       timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },
       diskWatch: new DiskWatch({ space, watermarkBytes: 0, scope, clock, logger }),
       scoreCard: { report: sampleScore(), note: NO_NOTE },

@@ -118,7 +118,7 @@ function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
 interface WatchClusterNodesOptions extends Pick<Context, "scope" | "logger"> {
   readonly objects: Pick<ObjectsService, "list" | "changes">;
   readonly clusterId: () => string | null;
-  /** Returns the members that have a replica. With manual placement there are no node records, so only these nodes are reported. */
+  /** Returns the members that have a replica. They are reported even if the leader has not recorded them yet. */
   readonly members: () => readonly Pick<MemberStatus, "nodeId">[];
 }
 

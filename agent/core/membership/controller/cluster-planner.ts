@@ -227,15 +227,6 @@ export function logFailure(logger: Logger, message: string): (error: unknown) =>
   };
 }
 
-/** Returns the planner, or throws `members-fixed` if there is none. */
-export function requirePlanner(planner: ClusterPlanner | null): ClusterPlanner {
-  if (planner !== null) return planner;
-  throw new TrivetError(
-    "members-fixed",
-    "The cluster's membership cannot be changed, because its nodes run with --placement manual.",
-  );
-}
-
 function lastNode(): TrivetError {
   return new TrivetError(
     "last-node",

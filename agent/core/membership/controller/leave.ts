@@ -1,7 +1,6 @@
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import type { Clock } from "../../../platform/clock.ts";
 import { bool } from "../../../platform/codec.ts";
-import type { ErrorCode } from "../../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
@@ -11,7 +10,7 @@ import { type MemberRequester, sendToLeader } from "../leader-requests.ts";
 import type { AgentStatus } from "../view/agent-status.ts";
 import { peersIn } from "../view/presence.ts";
 import type { ClusterNode, ClusterNodes } from "./cluster-nodes.ts";
-import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
+import type { ClusterPlanner } from "./cluster-planner.ts";
 
 /**
  * A node leaves its cluster permanently in three steps:
@@ -27,15 +26,15 @@ const RETRY_MS = 500;
 
 interface LeaverOptions extends MemberRequester {
   /** This node's planner, which is used while this node is the leader. */
-  readonly planner: ClusterPlanner | null;
+  readonly planner: ClusterPlanner;
   /** False if this member has stopped while it was waiting to leave. */
   readonly isPresent: () => boolean;
   readonly clock: Clock;
 }
 
 /**
- * Repeats the leave request until the cluster no longer relies on this node. Rejects with `last-node` or `members-fixed` if the node cannot
- * leave, and with `no-cluster` if it is no longer a member. Also rejects when the signal aborts.
+ * Repeats the leave request until the cluster no longer relies on this node. Rejects with `last-node` if the node cannot leave, and with
+ * `no-cluster` if it is no longer a member. Also rejects when the signal aborts.
  */
 export function untilReleased(options: LeaverOptions): Promise<void> {
   return retry(options, RETRY_MS, async () => {
@@ -48,9 +47,9 @@ export function untilReleased(options: LeaverOptions): Promise<void> {
 /** Handles this node's own leave request while it is the leader. The node remains the leader until another node takes over. */
 async function releaseHere({ planner, nodeId }: LeaverOptions): Promise<boolean> {
   try {
-    return await requirePlanner(planner).release(nodeId);
+    return await planner.release(nodeId);
   } catch (error) {
-    if (!isTrivetError(error) || isFinal(error.code)) throw error;
+    if (!isTrivetError(error) || error.code === "last-node") throw error;
     return false;
   }
 }
@@ -59,15 +58,10 @@ async function requestLeave(options: LeaverOptions): Promise<boolean> {
   const response = await sendToLeader(options, LEAVE, options.memberId);
   if (response.kind === "refused") {
     const { code, reason } = response;
-    if (code !== null && isFinal(code)) throw new TrivetError(code, reason);
+    if (code === "last-node") throw new TrivetError(code, reason);
     return false;
   }
   return bool.decode(response.body);
-}
-
-/** True if the leader will never release this node. Any other refusal may be temporary. */
-function isFinal(code: ErrorCode): boolean {
-  return code === "last-node" || code === "members-fixed";
 }
 
 /** A node that has left or was removed. */

@@ -8,9 +8,9 @@ import type { Transport } from "../../replica/ports.ts";
 import type { KeyRotation } from "../../security/keys/key-rotation.ts";
 import { changeFilter } from "../change-filter.ts";
 import { handleAsLeader, type MemberRequester, sendToLeader } from "../leader-requests.ts";
-import { allMembers, type PresentMembers } from "../member-sets.ts";
+import type { PresentMembers } from "../member-sets.ts";
 import { announcedFormat } from "../view/presence.ts";
-import { type ClusterPlanner, logFailure, requirePlanner } from "./cluster-planner.ts";
+import { type ClusterPlanner, logFailure } from "./cluster-planner.ts";
 import { type ClusterEndOptions, maybeEndCluster } from "./end-cluster.ts";
 import { handleJoinRequests } from "./join.ts";
 import { LEAVE } from "./leave.ts";
@@ -33,8 +33,7 @@ interface ControllerOptions extends Context, Pick<ClusterEndOptions, "writes" | 
   readonly objectsVersion: () => number;
   /** Returns a string that changes whenever the membership may need attention; see `Member.version`. */
   readonly version: () => string;
-  /** Null with manual placement. */
-  readonly planner: ClusterPlanner | null;
+  readonly planner: ClusterPlanner;
   readonly keys: KeyRotation;
   readonly bus: Pick<Transport, "handle"> & ClusterEndOptions["bus"];
 }
@@ -50,7 +49,7 @@ export function controlMembership(options: ControllerOptions): void {
   let lastVersion = 0;
   const tick = async (): Promise<number> => {
     // Never skip a tick while a node is lost, because no event signals the end of that node's grace period.
-    if (!hasWork(options.version()) && !options.planner?.hasLostNodes) return TICK_MS;
+    if (!hasWork(options.version()) && !options.planner.hasLostNodes) return TICK_MS;
     // If a step fails, the next tick continues from the resulting state, on this leader or on the next one.
     await takeNextStep(options).catch(logFailure(logger, "Failed to change the cluster membership."));
     const version = replica.raft.configurationIndex + objectsVersion();
@@ -77,27 +76,27 @@ function handleRequests({ replica, store, planner, keys, bus, clusterId, scope }
       changeMembers: (members) => replica.members.change(members, JOIN_TIMEOUT_MS),
       admit: async (nodeId) => {
         await keys.requireUncompromisedKey();
-        await requirePlanner(planner).admit(nodeId);
+        await planner.admit(nodeId);
       },
     }),
   );
   scope.defer(handleAsLeader(bus, target, LEAD, (_, memberId) => giveLead(replica, memberId)));
-  const release = async (nodeId: string) => bool.encode(await requirePlanner(planner).release(nodeId));
+  const release = async (nodeId: string) => bool.encode(await planner.release(nodeId));
   scope.defer(handleAsLeader(bus, target, LEAVE, release));
 }
 
 async function takeNextStep(options: ControllerOptions): Promise<void> {
   const { replica, reports, planner, scope, logger } = options;
-  planner?.trackPresence();
-  if (!replica.leadership.isLeader) return planner?.forget();
-  if (planner !== null) await maybeEndCluster(options, planner.size);
+  planner.trackPresence();
+  if (!replica.leadership.isLeader) return planner.forget();
+  await maybeEndCluster(options, planner.size);
   // A failed key update, such as on a full disk, must not block membership changes.
   await updateKeys(options).catch(logFailure(logger, "Failed to update the cluster keys."));
   const repair = nextRepair({ ...replica.status(), reports: reports() });
   if (repair !== null) {
     // mark: membership: a node's new member takes the place of the damaged one
   }
-  const step = repair ?? (await planner?.next()) ?? null;
+  const step = repair ?? (await planner.next());
   if (step === null || scope.isClosed) return;
   const { why, ...what } = step;
   logger.log("info", why, what);
@@ -107,8 +106,7 @@ async function takeNextStep(options: ControllerOptions): Promise<void> {
 
 async function updateKeys({ replica, planner, keys, objectsVersion }: ControllerOptions): Promise<void> {
   if (!replica.hasIntactReplica) return;
-  const nodeIds = (await planner?.members()) ?? allMembers(replica.raft.configuration).map(nodeIdOf);
-  await keys.step(nodeIds, objectsVersion());
+  await keys.step(await planner.members(), objectsVersion());
 }
 
 type RepairInput = PresentMembers & LeaderView;

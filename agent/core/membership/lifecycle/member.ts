@@ -19,7 +19,7 @@ import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
 import { KeyRotation } from "../../security/keys/key-rotation.ts";
 import type { OpenCluster } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
-import { ClusterPlanner, type ClusterPlannerOptions } from "../controller/cluster-planner.ts";
+import type { ClusterPlanner, ClusterPlannerOptions } from "../controller/cluster-planner.ts";
 import { END_KEY, isClusterEnd } from "../controller/end-cluster.ts";
 import { controlMembership } from "../controller/membership-controller.ts";
 import { confirmQuorum, handleRejoinRequests } from "../data/open-storage.ts";
@@ -61,8 +61,8 @@ export interface MemberOptions extends Omit<ReplicaOptions, "transport" | "disk"
   readonly upgradeDelayMs: () => number;
   /** Returns the current size limit of the etcd key space. If omitted, there is no limit. */
   readonly etcdQuotaBytes?: () => number;
-  /** Null with manual placement. */
-  readonly placement: Pick<ClusterPlannerOptions, "self" | "policy"> | null;
+  /** Creates the planner from the parts that the member owns. */
+  readonly createPlanner: (parts: Omit<ClusterPlannerOptions, "self" | "policy">) => ClusterPlanner;
   readonly keys: ClusterKeys;
   /** Called when the cluster dissolves to join another; see `maybeEndCluster`. */
   readonly onEnded: () => void;
@@ -72,8 +72,7 @@ export interface MemberOptions extends Omit<ReplicaOptions, "transport" | "disk"
 export class Member {
   readonly replica: Replica;
   readonly datastore: LocalDatastore;
-  /** Null with manual placement. */
-  readonly planner: ClusterPlanner | null;
+  readonly planner: ClusterPlanner;
   readonly #options: MemberOptions;
   readonly #census: ReplicaCensus;
   readonly #writes: ClientWrites;
@@ -82,7 +81,7 @@ export class Member {
   #peerEvents = 0;
 
   constructor(options: MemberOptions) {
-    const { bus, clusterId, memberId, store, placement, clock, diskWatch } = options;
+    const { bus, clusterId, memberId, store, createPlanner, clock, diskWatch } = options;
     this.#options = options;
     const disk = (): DiskState => diskWatch.state;
     const entryRefusal = (): string | null => (disk() === "critical" ? DISK_FULL : null);
@@ -137,8 +136,7 @@ export class Member {
       Math.min(...announcedResources(bus.peers().values(), clusterId).map(({ memoryBytes }) => memoryBytes)),
     );
     new StoreWatchdog(view);
-    this.planner =
-      placement && new ClusterPlanner({ ...view, ...placement, nodes: new ClusterNodes(objects) });
+    this.planner = createPlanner({ ...view, nodes: new ClusterNodes(objects) });
     this.#writes = new ClientWrites(replica.raft, isAutomaticWrite);
     controlMembership({
       ...view,
@@ -237,9 +235,9 @@ export class Member {
     return lastIndex === 0 && allMembers(configuration).length === 0;
   }
 
-  /** The cluster summary for nodes that want to join. Only the leader of a cluster that admits new nodes has one. */
+  /** The cluster summary for nodes that want to join. Only the leader has one. */
   get openCluster(): OpenCluster | null {
-    if (this.planner === null || !this.replica.leadership.isLeader) return null;
+    if (!this.replica.leadership.isLeader) return null;
     return { isBlank: this.isBlank, size: this.planner.size };
   }
 

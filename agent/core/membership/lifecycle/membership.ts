@@ -16,7 +16,6 @@ import { KeyManager } from "../../security/keys/key-manager.ts";
 import { changeFilter } from "../change-filter.ts";
 import { announcedSize, isOtherThan, reachableSuccessor, warnOfOtherClusters } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
-import { requirePlanner } from "../controller/cluster-planner.ts";
 import { type Departure, removeNode, untilReleased, warnOfDeparture } from "../controller/leave.ts";
 import { takeLead } from "../controller/membership-controller.ts";
 import type { Damage } from "../data/open-storage.ts";
@@ -138,7 +137,7 @@ export class Membership {
       peers: bus.peers(),
       names: this.names,
       awayMs: (nodeId) => bus.awayMs(nodeId),
-      decision: this.#present?.planner?.decision ?? [],
+      decision: this.#present?.planner.decision ?? [],
       links: bus.links(),
       keyMismatches: bus.keyMismatches(),
       keys: this.keys.status,
@@ -158,7 +157,7 @@ export class Membership {
 
   /**
    * Leaves the cluster permanently. Once other nodes have taken over and the keys are erased, calls `onLeft` and resolves. Rejects with
-   * `last-node`, `members-fixed`, `no-cluster` or `not-drained` if the node cannot leave. Rejects with `leaving` after `timeoutMs`, but
+   * `last-node`, `no-cluster` or `not-drained` if the node cannot leave. Rejects with `leaving` after `timeoutMs`, but
    * keeps trying in the background.
    */
   leave(timeoutMs: number): Promise<Departure> {
@@ -234,10 +233,8 @@ export class Membership {
     const { data, clock, random, logger, services, onLeft } = this.#options;
     const requester = this.#asRequester();
     const { member, clusterId } = requester;
-    // With manual placement a node cannot leave. Throw `members-fixed` now, before the services move any pod.
-    const planner = requirePlanner(member.planner);
     const isPresent = (): boolean => this.#present === member;
-    const release = () => untilReleased({ ...requester, planner, isPresent, clock });
+    const release = () => untilReleased({ ...requester, planner: member.planner, isPresent, clock });
     const retire = async (): Promise<void> => {
       const quarantine = await data.retire(random);
       const message = "This node has left its cluster, and has erased its keys. Stopping the agent.";

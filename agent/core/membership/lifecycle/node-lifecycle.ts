@@ -22,6 +22,7 @@ import {
   isOutnumbered,
   wasBlank,
 } from "../cluster-merge.ts";
+import { ClusterPlanner } from "../controller/cluster-planner.ts";
 import { hasEnded } from "../controller/end-cluster.ts";
 import { MembershipCheck } from "../controller/join.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
@@ -63,8 +64,6 @@ type SharedOptions = Pick<
 export interface NodeLifecycleOptions extends SharedOptions, Context {
   readonly node: { readonly name: string };
   readonly expect: number;
-  /** With `manual`, the founders remain the only members. */
-  readonly placement: "manual" | "auto";
   /** True if this node has a way to find other nodes: brokers are configured, or can be discovered. */
   readonly hasSeeds: boolean;
   readonly data: DataDirectory;
@@ -325,7 +324,7 @@ export class NodeLifecycle {
 
   #startMember(clusterId: string, storage: Storage, isFounder: boolean, signal: AbortSignal): void {
     if (signal.aborted) return;
-    const { node, placement, scoreCard, data } = this.#options;
+    const { node, scoreCard, data } = this.#options;
     const { memberId, epoch, identity } = data;
     const self = () => ({ name: node.name, note: scoreCard.note, upMs: this.upMs });
     const onFailed = (error: unknown): void => this.#failed(error);
@@ -336,7 +335,7 @@ export class NodeLifecycle {
       ...storage,
       epoch,
       isFounder,
-      placement: placement === "manual" ? null : { self, policy: DEFAULT_PLACEMENT_POLICY },
+      createPlanner: (parts) => new ClusterPlanner({ ...parts, self, policy: DEFAULT_PLACEMENT_POLICY }),
       onEnded: () => this.#options.scope.spawn(this.clusterEnded()),
     });
     const others = new OtherNodes(context);

@@ -4,7 +4,6 @@ import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { newSuccessorId, reachableSuccessor } from "../cluster-merge.ts";
-import { requirePlanner } from "../controller/cluster-planner.ts";
 import { announcedLeaders, requireSameCluster } from "../leader-requests.ts";
 import { allMembers } from "../member-sets.ts";
 import { peersIn } from "../view/presence.ts";
@@ -70,14 +69,12 @@ export class Recovery {
    * Continues the cluster with this node's data and no other member. Resolves with the new cluster ID and the backup path. `isChosen` means
    * that the operator has chosen this node's history, so the other nodes are not checked for a leader or for newer data.
    *
-   * Rejects with `members-fixed`, `unusable-replica`, `better-replica`, `silent-replica`, `unheard-nodes`, `recovering`, `not-lost`,
+   * Rejects with `unusable-replica`, `better-replica`, `silent-replica`, `unheard-nodes`, `recovering`, `not-lost`,
    * `no-backup-space`, `busy` or a disk error. Nothing has changed in that case.
    */
   async run(clusterId: string, isChosen: boolean): Promise<Recovered> {
     const { lifecycle, data, random, clock, diskWatch } = this.#options;
     const { member } = lifecycle;
-    // Recovery needs automatic placement, because only the planner can add the other nodes back when they return.
-    requirePlanner(member?.planner ?? null);
     const own = member?.localData;
     if (own === undefined || !own.isUsable || data.isRejoining)
       throw unusableReplica(member?.isBlank === true);
