@@ -100,7 +100,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
  * agent. A run-time error needs a restart, because the next start either repairs the fault or reports it.
  */
 function failedRunning(error: unknown): TrivetError {
-  return new TrivetError("agent-failed", messageOf(error), { cause: error });
+  return new TrivetError("failed", messageOf(error), { cause: error });
 }
 
 /** Resolves with the signal's reason. */

@@ -44,7 +44,7 @@ export type RetryPolicy =
  * 504 (outcome unknown) if the request is idempotent. Rejects with:
  * - `outcome-unknown` if the request may have changed something, but its response was lost
  * - `unreachable` if no API responded
- * - `interrupted` if `request.signal` was aborted
+ * - `failed` if `request.signal` was aborted
  */
 export async function requestApi(apis: readonly ApiAddress[], request: ApiRequest): Promise<ApiResponse> {
   const failures: string[] = [];
@@ -98,7 +98,7 @@ export function getApi(apis: readonly ApiAddress[], path: string, timeoutMs = 3_
 
 function interrupted({ retry }: ApiRequest): TrivetError {
   const rest = retry === "safe" ? "" : " The request may or may not have been applied.";
-  return new TrivetError("interrupted", `Interrupted while waiting for the response.${rest}`);
+  return new TrivetError("failed", `Interrupted while waiting for the response.${rest}`);
 }
 
 function responseLost({ url }: ApiAddress, reason: string, cause?: unknown): TrivetError {
@@ -250,13 +250,13 @@ export function parseResponse<T = Readonly<Record<string, unknown>>>(
   return body as T;
 }
 
-/** Returns the error in an agent's response, or `not-trivet` if the response does not look like an agent's. */
+/** Returns the error in an agent's response, or `failed` if the response does not look like an agent's. */
 export function errorFromResponse({ api, text }: Pick<ApiResponse, "api" | "text">): TrivetError {
   const { code, error } = parseJsonObject(text) ?? {};
   // Strip the "Invalid query string" prefix: the user passed flags, and never saw a query string.
   if (typeof code === "string" && typeof error === "string")
     return new TrivetError(parseErrorCode(code), error.replace("Invalid query string: ", ""));
-  return new TrivetError("not-trivet", `Unexpected response from ${api}. Is it another program?`);
+  return new TrivetError("failed", `Unexpected response from ${api}. Is it another program?`);
 }
 
 /** The timeout of an admin request. It is longer than the agent's own timeouts. */

@@ -71,7 +71,7 @@ function findIdentity(args: ParsedArguments, dataPath: string): KeyObject | null
   }
 }
 
-/** The identity of the agent that uses `dataPath`. Throws `no-keys` or `identity-unreadable`. */
+/** The identity of the agent that uses `dataPath`. Throws `no-keys` or `cannot-start`. */
 export function readIdentity(dataPath: string): ReturnType<typeof parseIdentity> {
   return firstValid(read(join(dataPath, IDENTITY_FILE)), (pem) => parseIdentity(pem, dataPath));
 }

@@ -1,10 +1,11 @@
 /**
  * Every error code, and what it means to the caller. Callers read these traits instead of keeping lists of codes.
  *
- * Codes are stable, because clients and scripts match on them. If you are unsure about a new code, make it `FAILED`, which promises
- * nothing. A wrong `not-done` or `refused` can make a client apply a write twice.
+ * Add a code only if a client or a caller must tell it from the others. Otherwise throw `failed`, which promises nothing, or `refused` or
+ * `cannot-start`. Public codes are stable, because clients match on them. A wrong `not-done` or `refused` outcome can make a client apply a
+ * write twice.
  *
- * `npm run docs:reference` copies the comment above each group of codes, and the doc comment of each code, to docs/reference/errors.md.
+ * `npm run docs:reference` copies the comments in `PUBLIC_ERRORS` to docs/reference/errors.md.
  */
 export interface ErrorTraits {
   /**
@@ -73,7 +74,8 @@ function etcdRefused(status: number): ErrorTraits {
   return { ...refused(500), grpc: [status] };
 }
 
-export const ERRORS = {
+/** The codes that a client can receive. */
+export const PUBLIC_ERRORS = {
   // The request did not reach a node that can execute it
   /** This node has no connection to the node that must execute the request, so it did not send the request. */
   "no-route": MISDIRECTED,
@@ -183,14 +185,8 @@ export const ERRORS = {
   // Access and keys
   /** The `Host` header is not one of the names that this address accepts. The message lists those names. */
   "foreign-host": refused(403),
-  /** The node at the other end of a connection has a different cluster key. */
-  "foreign-node": FAILED,
   /** A web page sent the request from an origin that is not allowed. Add the origin to the setting `http-origin`. */
   "foreign-origin": refused(403),
-  /** A new node cannot join at this moment, because the cluster key is being rotated. It can join a few seconds later. */
-  "key-changing": FAILED,
-  /** The broker that carries the traffic between nodes rejected a client or one of its packets. */
-  "mqtt-denied": FAILED,
   /** An access token with this name already exists. Revoke it first, or choose another name. */
   "name-taken": refused(409),
   /** The node was started without a cluster key, so it runs alone and cannot admit other boxes. */
@@ -201,8 +197,6 @@ export const ERRORS = {
   "not-operator": refused(403),
   /** The role of the access token or the grant does not allow this request. The message names the role that is needed. */
   "role-too-low": refused(403),
-  /** The TLS certificate of the other end could not be verified. */
-  "tls-not-trusted": FAILED,
   /** This client address has sent too many invalid access tokens. Wait before you try again. */
   "too-many-failures": refused(429),
   /** The cluster has reached its limit of access tokens or join tokens. Revoke some first. */
@@ -269,8 +263,6 @@ export const ERRORS = {
   "unexpected-changes": BAD_STATEMENT,
   /** `VACUUM` is not supported. Each node reclaims unused space automatically. */
   vacuum: BAD_STATEMENT,
-  /** Head office's database cannot store a value that a site has sent. */
-  "value-refused": refused(422),
   /** A string, a blob or a row is larger than SQLite allows. */
   "value-too-large": BAD_STATEMENT,
   /** The parameters do not match the placeholders in the statement. */
@@ -352,40 +344,24 @@ export const ERRORS = {
   "not-a-database": refused(400),
   /** The database or SQL script is inconsistent, or contains something that Trivet does not support. The message says what to change. */
   "not-loadable": refused(422),
+  /** The node could not read or write the snapshot's files. Check its disk. */
+  "snapshot-failed": FAILED,
 
   // Membership
   /** The name or id prefix matches several nodes. Use an id from `trivet node list`. */
   "ambiguous-node": refused(409),
-  /** Another change of the membership is in progress. Try again when it has finished. */
-  "change-pending": FAILED,
-  /** The disk was too slow for this node to create the cluster in time. Restart the agent to try again. */
-  "founding-late": FAILED,
-  /** The proposed membership has no voter, or lists a member twice. */
-  "invalid-configuration": FAILED,
   /** The node cannot leave, because no other online node can take over its data or its vote. Start another node first. */
   "last-node": refused(409),
-  /** The node cannot rejoin yet, because an earlier instance of it is still an active member. */
-  "member-active": FAILED,
-  /** This member has left the cluster and cannot return. With an empty data directory, the node joins as a new member. */
-  "member-retired": FAILED,
   /** The node is not active in a cluster. `trivet status` shows what it is waiting for. */
   "no-cluster": { outcome: "not-done", http: 409, grpc: NO_LEADER },
-  /** Too few of the proposed voters have a copy of the data yet. */
-  "no-replica": FAILED,
   /** Too few voters are reachable to change the membership, or to confirm that the other nodes have the data. */
   "no-quorum": FAILED,
-  /** The node cannot become the leader, because it is not a voter. */
-  "no-vote": FAILED,
   /** The node that you want to remove is still running. Run `trivet node leave` on it instead, or add `--stolen` if it is compromised. */
   "node-alive": refused(409),
-  /** The node has not joined this cluster. */
-  "not-a-member": FAILED,
+  /** The box stays in the cluster, because its pods could not be moved to the other boxes. */
+  "not-drained": { ...FAILED, http: 409 },
   /** `trivet node transfer` could not make this node the leader. The message gives the reason. */
   "not-elected": { ...FAILED, http: 409 },
-  /** A request between nodes names the wrong member id, for example because the node has lost its data and is rejoining under a new id. */
-  "not-this-member": FAILED,
-  /** The node has already agreed to create a cluster with another node. */
-  promised: FAILED,
   /** The cluster's data needs a newer release of Trivet than this node runs. Upgrade the node. */
   "release-too-old": refused(409),
   /** The cluster has no node with this name or id, or that node is not reachable. The message lists the known nodes. */
@@ -408,47 +384,72 @@ export const ERRORS = {
   /** This node has no usable copy of the data to recover from. */
   "unusable-replica": refused(409),
 
+  // Fleet and remote access
+  /** The connection to an MQTT broker failed or was lost. */
+  "broker-unreachable": FAILED,
+  /** The site file is not valid. `trivet fleet enrol` creates one. */
+  "enrolment-unusable": refused(400),
+  /** The site does not accept the grant, which is a person's permission for remote access. The message gives the reason. */
+  "grant-refused": refused(403),
+  /** The tunnel to a site could not be opened, or has broken off. */
+  "tunnel-failed": FAILED,
+
+  // Any part of the agent
+  /** The operation failed for a reason that has no code of its own. The message gives the reason. */
+  failed: FAILED,
+  /**
+   * An unexpected error occurred, and the agent's log has the details. A node also reports this code in place of one
+   * that its release does not know.
+   */
+  internal: FAILED,
+  /** The Kubernetes API server is not ready, or a request to it failed. */
+  "kubernetes-api": FAILED,
+  // The outcome is unknown, because the malformed message may be the response to a write that was applied.
+  /** A message from another node or from head office could not be decoded. */
+  "malformed-message": FAILED,
+  /** The database could not be opened, or the thread that runs it has failed. */
+  "store-failed": { ...FAILED, grpc: STOPPED },
+} satisfies Record<string, ErrorTraits>;
+
+/** The codes that only Trivet's own code acts on. The CLI prints no codes, and the HTTP API reports these as `failed`. */
+const INTERNAL_ERRORS = {
+  // Any part of the program
+  /** The agent or the collector cannot start until an operator fixes the cause that the message gives. */
+  "cannot-start": BLOCKS_START,
+  /** The input is unusable, so trying again is pointless. */
+  refused: refused(422),
+  /** Something that must be signed is not signed with a trusted key. */
+  untrusted: refused(403),
+
+  // Membership
+  /** Another change of the membership is in progress. Try again when it has finished. */
+  "change-pending": FAILED,
+  /** The disk was too slow for this node to create the cluster in time. Restart the agent to try again. */
+  "founding-late": FAILED,
+  /** This member has left the cluster and cannot return. With an empty data directory, the node joins as a new member. */
+  "member-retired": FAILED,
+  /** Too few of the proposed voters have a copy of the data yet. */
+  "no-replica": FAILED,
+
   // Snapshots, by which a node copies the data of another
-  /** The node that should provide the snapshot has a corrupt page in its own database. */
-  "replica-damaged": FAILED,
-  /** The snapshot conflicts with log entries that are committed on this node. */
-  "other-history": FAILED,
   /** A part of the snapshot arrived with the wrong size or checksum. */
   "chunk-damaged": FAILED,
-  /** The downloaded snapshot failed its checks, and was not installed. */
-  "snapshot-corrupt": FAILED,
-  /** The node could not read or write the snapshot's files. Check its disk. */
-  "snapshot-failed": FAILED,
+  /** The node that should provide the snapshot has a corrupt page in its own database. */
+  "replica-damaged": FAILED,
   /** The download was cancelled, because the snapshot is no longer needed or a better source has appeared. */
   "snapshot-superseded": FAILED,
-  /** The snapshot is too old to bring this node up to date. */
-  "snapshot-too-old": FAILED,
-  /** The snapshot was discarded, because the state of this node's replica changed during the download. */
-  "snapshot-unfit": FAILED,
-  /** The node that was sending the snapshot failed, or ended the transfer. */
-  "source-failed": FAILED,
 
-  // The log, the database and the data directory
-  /** The data directory belongs to a cluster with a different name than the setting `cluster`. */
-  "cluster-mismatch": BLOCKS_START,
+  // The log and the data directory
   /** Another process is using the data directory. */
   "data-locked": BLOCKS_START,
-  /** The agent cannot use the data directory, for example because another user owns it, or because `node.json` is corrupt. */
-  "data-unreadable": BLOCKS_START,
   /** The disk did not respond when the agent checked its free space. */
   "disk-hangs": FAILED,
-  /** `identity.key` and `node.json` in the data directory belong to different nodes. */
-  "identity-mismatch": BLOCKS_START,
-  /** Neither `identity.key` nor its copy contains a valid key. Restore the file, or remove the data directory to join as a new node. */
-  "identity-unreadable": BLOCKS_START,
   /** The node's stored cluster keys are corrupt. Run `trivet key show` on another node, and start this node with that key. */
   "keys-unreadable": BLOCKS_START,
   /** The databases contain changes that the Raft log does not have. */
   "log-behind-store": BLOCKS_START,
   /** The queue of writes to the Raft log is full. */
   "log-busy": FAILED,
-  /** The Raft log was used after it had been closed. */
-  "log-closed": FAILED,
   /** The Raft log is corrupt. */
   "log-corrupt": BLOCKS_START,
   /** The node could not read or write the Raft log. Check its disk. */
@@ -459,126 +460,45 @@ export const ERRORS = {
   "log-lost": BLOCKS_START,
   /** The Raft log is damaged, and cannot be verified after an unclean shutdown. */
   "log-unproven": BLOCKS_START,
-  /** Another release of Trivet wrote the Raft log, in a format that this release cannot read. Run the release that wrote it. */
-  "log-version": BLOCKS_START,
-  /** The box has left its cluster and erased its keys. To use the box again, flash its card. */
-  "node-left": BLOCKS_START,
-  /** The database could not be opened, or the thread that runs it has failed. */
-  "store-failed": { ...FAILED, grpc: STOPPED },
 
-  // Listeners
-  /** A setting tells the agent to listen on an address that does not belong to this machine. */
-  "address-unavailable": BLOCKS_START,
-  /** The agent cannot listen on an address, for a reason that the message gives. */
-  "listen-failed": FAILED,
-  /** Another program is already listening on the port. */
-  "port-in-use": BLOCKS_START,
-  /** The agent's user is not allowed to listen on the port. */
-  "port-not-permitted": BLOCKS_START,
-  /** The agent cannot create a Unix socket at the configured path. */
-  "socket-unavailable": BLOCKS_START,
-
-  // Fleet and firmware
-  /** The artifact is not signed with a key that the box trusts. */
-  "artifact-untrusted": refused(403),
-  /** The file is not a valid artifact, or not the artifact that was expected. */
-  "artifact-unusable": refused(400),
-  /** The connection to an MQTT broker failed or was lost. */
-  "broker-unreachable": FAILED,
+  // Fleet, updates and failover
   /** The collector cannot use head office's database at the moment. */
   "database-unavailable": FAILED,
-  /** Head office's database belongs to another fleet, or a newer release of Trivet has migrated it. */
-  "database-unusable": BLOCKS_START,
-  /** The update channel is not signed with a key that the box trusts. */
-  "channel-untrusted": FAILED,
   /** A fleet document or an update channel is invalid, or cannot be accepted in place of the current one. The message lists the faults. */
   "document-refused": refused(409),
-  /** The fleet document is not signed with a fleet key that the site trusts. */
-  "document-untrusted": FAILED,
   /** A file could not be downloaded from its URL or from another box. */
   "download-failed": FAILED,
-  /** A downloaded artifact does not have the size or the SHA-256 hash that was announced for it. */
-  "download-mismatch": refused(422),
-  /** The site file is not valid. `trivet fleet enrol` creates one. */
-  "enrolment-unusable": refused(400),
-  /** The site does not accept the grant, which is a person's permission for remote access. The message gives the reason. */
-  "grant-refused": refused(403),
-  /** The grant is not signed with the key that the site trusts for grants. */
-  "grant-untrusted": refused(403),
-  /** A firmware hook is not executable, or is in a place where it would never run. */
-  "hook-unusable": refused(422),
   /** Another update is being installed on the box. `trivet firmware status` shows its progress. */
   "installation-running": { outcome: "not-done", http: 409 },
   /** The installer, which applies updates as root, does not respond. Check `systemctl status trivet-update.socket`. */
   "installer-unreachable": FAILED,
-  /** The box has no firmware hook that can install the artifact. */
-  "no-install-hook": refused(422),
-  /** A disk or a card has too little free space for a download, a snapshot or a temporary file. */
-  "no-space": { outcome: "not-done", http: 507 },
-  /** An order from head office is not signed with the key that the site trusts for grants and orders. */
-  "order-untrusted": FAILED,
-  /** A site's report is not signed with that site's key. */
-  "report-untrusted": FAILED,
-  /** The list of revoked grants is not signed with a fleet key that the site trusts. */
-  "revocations-untrusted": FAILED,
-  /** A key for signing or encryption cannot be read, or is not of the expected type. */
-  "signing-key-unusable": refused(422),
-  /** The tunnel to a site could not be opened, or has broken off. */
-  "tunnel-failed": FAILED,
-  /** A workload could not be applied to Kubernetes. The message gives the reason. */
-  "workload-failed": refused(422),
-  /** The artifact is built for a different kind of box. */
-  "wrong-board": refused(422),
-  /** This release cannot be installed over the current one, because it is too old or needs another release first. */
-  "wrong-release": refused(409),
-
-  // Kubernetes and failover
-  /** A container image could not be imported, or does not match its digest. */
-  "bad-image": FAILED,
-  /** The Kubernetes API server is not ready, or a request to it failed. */
-  "kubernetes-api": FAILED,
-  /** The box could not be set up for Kubernetes, for example because a program or a kernel feature is missing. */
-  "kubernetes-host": FAILED,
   /** The agent cannot reach the fence service, which stops the pods of a box that is cut off. Run the agent as `trivet.service`. */
   "no-fence": FAILED,
-  /** The box stays in the cluster, because its pods could not be moved to the other boxes. */
-  "not-drained": { ...FAILED, http: 409 },
-  /** The cluster has reached the limit of boxes that can run Kubernetes. Remove a box, or set `kubernetes: off` on this one. */
-  "too-many-boxes": FAILED,
+  /** A disk or a card has too little free space for a download, a snapshot or a temporary file. */
+  "no-space": { outcome: "not-done", http: 507 },
+  /** The broker did not confirm that it has stored the document, so the document may not have been published. */
+  "publish-unconfirmed": FAILED,
+  /** Head office's database cannot store a value that a site has sent. */
+  "value-refused": refused(422),
+  /** A workload could not be applied to Kubernetes. The message gives the reason. */
+  "workload-failed": refused(422),
 
   // The command line
-  /** One agent could not handle the request, so the command tries the next `--api` address. */
-  "try-next-agent": FAILED,
-  // The CLI shows only the message, not the code. So use `command-failed` unless a caller needs to recognize the failure.
   /** The command failed for a reason that has no code of its own. */
   "command-failed": FAILED,
-  /** The operation was interrupted, for example by Ctrl-C. */
-  interrupted: FAILED,
   /** The command cannot read the local agent's keys. Run it as root or as the agent's user, and name the data directory with `--data`. */
   "no-keys": FAILED,
   /** The command could not connect to an agent, so it sent nothing. */
   "not-connected": FAILED,
-  /** The program at the `--api` address does not respond like a Trivet agent. */
-  "not-trivet": FAILED,
-  /** The broker did not confirm that it has stored the document, so the document may not have been published. */
-  "publish-unconfirmed": FAILED,
   /** `trivet doctor` reached an agent that uses a different data directory. Name the right agent's address with `--http`. */
   "other-agent": FAILED,
+  /** One agent could not handle the request, so the command tries the next `--api` address. */
+  "try-next-agent": FAILED,
   /** No agent responded, or none could handle the request. */
   unreachable: FAILED,
-
-  // Any part of the agent
-  /** A part of the running agent failed, and the agent stops. */
-  "agent-failed": FAILED,
-  /**
-   * An unexpected error occurred, and the agent's log has the details. A node also reports this code in place of one
-   * that its release does not know.
-   */
-  internal: FAILED,
-  // The outcome is unknown, because the malformed message may be the response to a write that was applied.
-  /** A message from another node or from head office could not be decoded. */
-  "malformed-message": FAILED,
 } satisfies Record<string, ErrorTraits>;
+
+export const ERRORS = { ...PUBLIC_ERRORS, ...INTERNAL_ERRORS };
 
 export type ErrorCode = keyof typeof ERRORS;
 
@@ -592,4 +512,9 @@ export function parseErrorCode(text: string): ErrorCode {
 
 export function errorTraits(code: ErrorCode): ErrorTraits {
   return ERRORS[code];
+}
+
+/** Returns the code that a client sees, which is always one that the reference lists. */
+export function publicCode(code: ErrorCode): ErrorCode {
+  return Object.hasOwn(PUBLIC_ERRORS, code) ? code : "failed";
 }

@@ -16,12 +16,13 @@ export function formatUrl(scheme: string, host: string, port: number): string {
   return `${scheme}://${host.includes(":") ? `[${host}]` : host}:${port}`;
 }
 
-const NO_ADDRESS = ["address-unavailable", "the address does not belong to this machine"] as const;
-const REASONS: Readonly<Record<string, readonly [ErrorCode, string]>> = {
-  EADDRINUSE: ["port-in-use", "the port is already in use"],
+const NO_ADDRESS = "the address does not belong to this machine";
+/** The causes that only an operator can fix. */
+const REASONS: Readonly<Record<string, string>> = {
+  EADDRINUSE: "the port is already in use",
   EADDRNOTAVAIL: NO_ADDRESS,
   ENOTFOUND: NO_ADDRESS,
-  EACCES: ["port-not-permitted", "this user is not allowed to bind the port"],
+  EACCES: "this user is not allowed to bind the port",
 };
 
 export class ListenError extends TrivetError {
@@ -35,8 +36,8 @@ export class ListenError extends TrivetError {
 }
 
 /**
- * Starts listening, and resolves with the bound port. Rejects with a `ListenError`: `port-in-use`, `address-unavailable`,
- * `port-not-permitted` or `listen-failed`. `flag` is the command-line option that the error message suggests changing.
+ * Starts listening, and resolves with the bound port. Rejects with a `ListenError`: `cannot-start` or `failed`. `flag` is the
+ * command-line option that the error message suggests changing.
  */
 export async function listenOn(
   server: Server,
@@ -46,9 +47,9 @@ export async function listenOn(
   try {
     await once(server.listen({ host, port }), "listening");
   } catch (cause) {
-    const [code, reason] = REASONS[errorCode(cause) ?? ""] ?? ["listen-failed", messageOf(cause)];
-    const message = `Cannot listen on ${host}:${port}: ${reason}. Choose another address with ${flag} HOST:PORT.`;
-    throw new ListenError(code, message, { cause, flag });
+    const reason = REASONS[errorCode(cause) ?? ""];
+    const message = `Cannot listen on ${host}:${port}: ${reason ?? messageOf(cause)}. Choose another address with ${flag} HOST:PORT.`;
+    throw new ListenError(reason === undefined ? "failed" : "cannot-start", message, { cause, flag });
   }
   return (server.address() as AddressInfo).port;
 }
@@ -60,7 +61,7 @@ const OWNER_ONLY = 0o177;
 
 /**
  * Listens on a Unix socket that only root and this process's user can access. Replaces a stale socket, such as one left by kill -9. Rejects
- * with `socket-unavailable` if the socket is in use or cannot be created. The error message suggests changing `flag`.
+ * with `cannot-start` if the socket is in use or cannot be created. The error message suggests changing `flag`.
  */
 export async function listenOnPath(server: Server, path: string, flag = "--socket"): Promise<void> {
   try {
@@ -73,7 +74,7 @@ export async function listenOnPath(server: Server, path: string, flag = "--socke
     });
   } catch (cause) {
     const message = `Cannot listen on ${path}: ${messageOf(cause)}. Choose another path with ${flag} PATH.`;
-    throw new TrivetError("socket-unavailable", message, { cause });
+    throw new TrivetError("cannot-start", message, { cause });
   }
 }
 

@@ -27,6 +27,6 @@ export class IdlePlanner extends ClusterPlanner {
   }
 
   override async admit(): Promise<void> {
-    throw new TrivetError("not-a-member", "The test chooses the members.");
+    throw new TrivetError("failed", "The test chooses the members.");
   }
 }

@@ -195,7 +195,7 @@ const WRAPPED = {
 /** Packages that every folder may import, unless it may import no packages at all. */
 const COMMON = ["lru-cache"];
 
-const ERROR_TABLE = readFileSync("agent/platform/errors.ts", "utf8").split("const ERRORS = {")[1];
+const ERROR_TABLE = readFileSync("agent/platform/errors.ts", "utf8").split("const PUBLIC_ERRORS = {")[1];
 const ERROR_CODES = new Set(Array.from(ERROR_TABLE.matchAll(/^ {2}"?([a-z-]+)"?: /gm), ([, code]) => code));
 /** An array of two or more words, or a call that ends with four or more. A `catch` may name up to three codes that it handles. */
 const WORD_LIST = /\[\s*(?:"[a-z-]+",?\s*){2,}\]|(?:"[a-z-]+",?\s*){4,}\)/g;

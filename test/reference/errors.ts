@@ -1,10 +1,10 @@
 import { readFileSync } from "node:fs";
 import {
-  ERRORS,
   type ErrorCode,
   type ErrorTraits,
   errorTraits,
   GRPC_STATUS,
+  PUBLIC_ERRORS,
 } from "../../agent/platform/errors.ts";
 import { projectPath } from "../harness/project.ts";
 import { code, codeBlock, joinPage } from "./markdown.ts";
@@ -14,8 +14,8 @@ const SOURCE = "agent/platform/errors.ts";
 
 const INTRODUCTION = [
   `An error from Trivet has a code, such as \`no-leader\`, and a message that says what went wrong and what to do next. Codes are stable, so
-match on the code in your programs, and show the message to people. This page lists every code. The command line prints only the message,
-so if you start from a message or a symptom, see [Troubleshooting](../troubleshooting.md).`,
+match on the code in your programs, and show the message to people. This page lists every code that a client can receive. The command
+line prints only the message, so if you start from a message or a symptom, see [Troubleshooting](../troubleshooting.md).`,
   "When an HTTP request fails as a whole, the response has an error status, and its body has the code:",
   codeBlock("bash", ["curl -s 127.0.0.1:4001/objects/lamp/-/door"]),
   codeBlock("text", [
@@ -26,8 +26,7 @@ so if you start from a message or a symptom, see [Troubleshooting](../troublesho
   codeBlock("text", ['{"results":[{"error":"no such table: nowhere","code":"sql-error"}]}']),
   "## How to read the tables",
   `The **status** is the HTTP status of a request that fails with the code, or the gRPC status that a client of the etcd API receives. Where a
-table gives none, the HTTP status is 500 and the gRPC status is \`FAILED_PRECONDITION\`. Many of those codes never reach a client, because
-they only occur inside an agent, between agents or in a command.`,
+table gives none, the HTTP status is 500 and the gRPC status is \`FAILED_PRECONDITION\`.`,
   "The **outcome** tells you whether it is safe to send a write again:",
   markdownTable(
     ["outcome", "meaning"],
@@ -49,10 +48,10 @@ export const ERRORS_PAGE: ReferencePage = {
   path: "docs/reference/errors.md",
   render() {
     const [, table = ""] =
-      /const ERRORS = \{\n(.*)\n\} satisfies/s.exec(readFileSync(projectPath(SOURCE), "utf8")) ?? [];
+      /const PUBLIC_ERRORS = \{\n(.*?)\n\} satisfies/s.exec(readFileSync(projectPath(SOURCE), "utf8")) ?? [];
     const groups = table.split("\n\n").map(parseGroup);
     const described = groups.flatMap(({ meanings }) => [...meanings.keys()]);
-    const missing = Object.keys(ERRORS).filter((name) => !described.includes(name as ErrorCode));
+    const missing = Object.keys(PUBLIC_ERRORS).filter((name) => !described.includes(name as ErrorCode));
     if (missing.length > 0) throw new Error(`Add a doc comment to ${missing.join(", ")} in ${SOURCE}.`);
     return joinPage("Error codes", [
       ...INTRODUCTION,

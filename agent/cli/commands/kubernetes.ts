@@ -142,7 +142,7 @@ const importImages: Command = {
       await callHost("add-image-archive", name);
     } catch (cause) {
       await rm(hidden, { force: true });
-      throw new TrivetError("bad-image", `${file} was not imported: ${messageOf(cause)}`, { cause });
+      throw new TrivetError("failed", `${file} was not imported: ${messageOf(cause)}`, { cause });
     }
     process.stdout.write(`Imported ${name} on this box.\n`);
   },

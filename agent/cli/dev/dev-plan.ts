@@ -105,7 +105,7 @@ async function pickPort(wanted: number, reserved: Set<number>): Promise<number> 
     return port;
   }
   throw new TrivetError(
-    "port-in-use",
+    "cannot-start",
     `No free port on 127.0.0.1: tried ${PORTS_TRIED_MAX} ports starting at ${wanted}.`,
   );
 }

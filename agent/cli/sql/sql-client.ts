@@ -43,7 +43,7 @@ export class SqlClient {
 
   /**
    * Resolves with the results of all statements and the raw response text. Rejects with a `TrivetError` if the request or a
-   * statement failed, in which case a transaction is rolled back. Rejects with `interrupted` if `signal` is aborted.
+   * statement failed, in which case a transaction is rolled back. Rejects with `failed` if `signal` is aborted.
    */
   async run(
     request: SqlRequest,

@@ -85,8 +85,7 @@ interface ApiServerOptions extends Omit<RouteContext, "budget" | "unsent" | "pac
 }
 
 /**
- * Starts the HTTP API. If `listen.port` is 0, any free port is used. Rejects with `port-in-use`, `address-unavailable`,
- * `port-not-permitted`, `listen-failed`, or an error from `listenOnPath`.
+ * Starts the HTTP API. If `listen.port` is 0, any free port is used. Rejects with an error from `listenOn` or `listenOnPath`.
  */
 export async function startApiServer(options: ApiServerOptions): Promise<ApiServer> {
   const { listen, status, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;

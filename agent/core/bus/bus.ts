@@ -99,7 +99,7 @@ export class Bus {
   #advisedMs = Number.NEGATIVE_INFINITY;
   #onUnauthenticatedRequest: ((request: Buffer) => void) | null = null;
 
-  /** Starts the broker and the links. Rejects with `port-in-use` or `listen-failed`. */
+  /** Starts the broker and the links. Rejects with `cannot-start` or `failed`. */
   static async open(options: BusOptions): Promise<Bus> {
     const { nodeId, listen, scope } = options;
     invariant(isNodeId(nodeId), `node id "${nodeId}" is not 32 hexadecimal digits`);

@@ -50,7 +50,7 @@ export interface UnopenedLog {
  * - `log-failed`: a write or sync failed. Every later call rejects, and the owner must exit.
  * - `log-full`: there is no space for a new segment. This call and all calls queued behind it wrote nothing, but new calls may succeed.
  * - `log-busy`: the queue is full.
- * - `log-closed`: the log has been closed.
+ * - `failed`: the log has been closed.
  */
 export class DurableLog {
   readonly #writer: LogWriter;
@@ -75,8 +75,8 @@ export class DurableLog {
 
   /**
    * Opens the log, or creates an empty one. The returned content is durable, even if the previous process died before a sync.
-   * Rejects with `log-corrupt`, without changing any file, if durable data is damaged or missing. Rejects with `log-version` if the log has
-   * another format, and with `log-full` or `log-failed` on a disk error.
+   * Rejects with `log-corrupt`, without changing any file, if durable data is damaged or missing. Rejects with `cannot-start` if the log
+   * has another format, and with `log-full` or `log-failed` on a disk error.
    */
   static async open(options: DurableLogOptions): Promise<OpenedLog> {
     const { open } = await DurableLog.read(options);
@@ -202,6 +202,6 @@ export class DurableLog {
     const { failure } = this.#writer;
     if (failure !== undefined) throw failure;
     if (this.#closing !== undefined)
-      throw new TrivetError("log-closed", "The Raft log is closed. Open it again.");
+      throw new TrivetError("failed", "The Raft log is closed. Open it again.");
   }
 }

@@ -91,7 +91,7 @@ interface TornBatch {
 /** The fill byte for wiped ranges. It differs from the first byte of a record and from the zeros of a new file. */
 const WIPED = 0xff;
 
-/** Reads the log without modifying it (see `FoundLog`). Throws `log-corrupt`, or `log-version` if the log has another format. */
+/** Reads the log without modifying it (see `FoundLog`). Throws `log-corrupt`, or `cannot-start` if the log has another format. */
 export async function findLog(directory: Directory): Promise<FoundLog> {
   const names = await directory.list();
   const { run, leftovers } = lastRun(names);
@@ -248,7 +248,7 @@ class Replay {
 function wrongFormat({ number }: Segment, format: number): TrivetError {
   const found = `${segmentName(number)} has format ${format}, but this release reads format ${LOG_FORMAT}`;
   return new TrivetError(
-    "log-version",
+    "cannot-start",
     `The Raft log cannot be read: ${found}. Run the release that wrote it.`,
   );
 }

@@ -45,7 +45,7 @@ export function handleAsLeader(
     const { clusterId, memberId, term } = REQUEST.decode(body);
     requireSameCluster(clusterId, leader.clusterId);
     if (!isMemberId(memberId) || nodeIdOf(memberId) !== from)
-      throw new TrivetError("not-this-member", "A node cannot send this request on behalf of another node.");
+      throw new TrivetError("failed", "A node cannot send this request on behalf of another node.");
     if (!leader.leadsIn(term)) throw notLeader();
     return handler(from, memberId);
   });

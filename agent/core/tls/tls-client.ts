@@ -97,7 +97,7 @@ export class ForeignNodeError extends TrivetError {
   readonly nodeId: string;
 
   constructor(nodeId: string) {
-    super("foreign-node", "the remote node has a different cluster key");
+    super("failed", "the remote node has a different cluster key");
     this.nodeId = nodeId;
   }
 }
@@ -105,5 +105,5 @@ export class ForeignNodeError extends TrivetError {
 function notTrusted(peer: X509Certificate | undefined, why: string): TrivetError {
   const nodeId = peer === undefined ? null : claimedNodeId(peer);
   if (nodeId !== null) return new ForeignNodeError(nodeId);
-  return new TrivetError("tls-not-trusted", why);
+  return new TrivetError("failed", why);
 }

@@ -23,7 +23,7 @@ const MIGRATIONS: readonly ((dialect: Dialect) => readonly string[])[] = [
   ],
 ];
 
-/** Creates or migrates the schema, and prepares it for the messages that arrive at `now`. Rejects with `database-unusable`. */
+/** Creates or migrates the schema, and prepares it for the messages that arrive at `now`. Rejects with `cannot-start`. */
 export async function migrate(transaction: Transaction, fleet: string, now: Date): Promise<void> {
   const { dialect, query } = transaction;
   await transaction.lockSchema();
@@ -32,12 +32,12 @@ export async function migrate(transaction: Transaction, fleet: string, now: Date
   const version = Number(found);
   if (owner !== fleet)
     throw new TrivetError(
-      "database-unusable",
+      "cannot-start",
       `The database belongs to the fleet ${owner}. Give each fleet its own database, or its own schema.`,
     );
   if (version > MIGRATIONS.length)
     throw new TrivetError(
-      "database-unusable",
+      "cannot-start",
       "A newer release of Trivet has migrated the database. Update this collector.",
     );
   for (const sql of MIGRATIONS.slice(version).flatMap((migration) => migration(dialect))) await query(sql);

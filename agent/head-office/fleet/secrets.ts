@@ -32,7 +32,7 @@ export function sitePaths(
 /** A flag that names a private key. Its default is a file in `secrets/`. */
 export interface KeyFlag extends FlagSpec {
   readonly defaultPath: string;
-  /** Throws a `UsageError` if the file is missing or unreadable, and `signing-key-unusable` if it has no Ed25519 key. */
+  /** Throws a `UsageError` if the file is missing or unreadable, and `refused` if it has no Ed25519 key. */
   read(args: ParsedArguments): KeyObject;
 }
 

@@ -5,6 +5,7 @@ import { pipeline } from "node:stream/promises";
 import { type FlagSpec, type ParsedArguments, printResult } from "../../cli/command.ts";
 import { isSameSecret, parseAuthorization } from "../../core/security/access-tokens.ts";
 import { responseTo } from "../../platform/async/http-response.ts";
+import { publicCode } from "../../platform/errors.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { knownFleet, knownSite } from "../fleet/fleet-file.ts";
@@ -106,7 +107,7 @@ async function forward({ agent }: Site, incoming: IncomingMessage, outgoing: Ser
 
 function fail(outgoing: ServerResponse, status: number, error: unknown): void {
   if (outgoing.headersSent) return void outgoing.destroy();
-  const code = error instanceof TrivetError ? error.code : "tunnel-failed";
+  const code = error instanceof TrivetError ? publicCode(error.code) : "tunnel-failed";
   outgoing
     .writeHead(status, { "content-type": "application/json" })
     .end(JSON.stringify({ code, error: messageOf(error) }));

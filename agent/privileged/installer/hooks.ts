@@ -44,7 +44,7 @@ export async function findHooks(directories: readonly string[], phase: Phase): P
   return [...byName.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
 }
 
-/** Rejects with `hook-unusable` if a file would never run or is not executable. Logs the backup files that it ignores. */
+/** Rejects with `refused` if a file would never run or is not executable. Logs the backup files that it ignores. */
 export async function checkHooks(directories: readonly string[], logger: Logger): Promise<void> {
   const top = await listEntries(directories);
   const folders = top.filter(({ name }) => isPhase(name)).map(({ path }) => path);
@@ -93,7 +93,7 @@ function isRunnable(path: string): Promise<boolean> {
 }
 
 function unusable(message: string): TrivetError {
-  return new TrivetError("hook-unusable", message);
+  return new TrivetError("refused", message);
 }
 
 /** The exit codes with a special meaning. Any other non-zero code is a failure. */

@@ -41,7 +41,7 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
     const keyId = await checkArtifact(artifact, await readTrustedKeys(trustedKeys, logger));
     if (kind === "workload")
       throw new TrivetError(
-        "artifact-unusable",
+        "refused",
         `${name} is a workload. Publish it with trivet fleet install, or in a channel.`,
       );
     const caller = { who, ...claimedUser(request.headers), from: "socket" };

@@ -79,8 +79,7 @@ export class Installer {
 
   /**
    * Starts installing an artifact whose signature has been verified. Resolves once its files are stored or the transaction has failed. The
-   * remaining steps run in the background. If it rejects with `installation-running`, `wrong-release`, `hook-unusable`,
-   * `no-install-hook` or `no-space`, nothing has changed.
+   * remaining steps run in the background. If it rejects with `installation-running`, `refused` or `no-space`, nothing has changed.
    */
   async install(artifact: OpenArtifact, request: InstallRequest): Promise<Transaction> {
     const { directory, program, logger } = this.#options;
@@ -132,7 +131,7 @@ export class Installer {
     await checkHooks(hooks, this.#options.logger);
     if ((await findHooks(hooks, "install")).length > 0) return;
     throw new TrivetError(
-      "no-install-hook",
+      "refused",
       `Cannot install ${name}: this box has no install hook. Add one to ${hooks.at(-1)}/install.`,
     );
   }
@@ -147,7 +146,7 @@ export class Installer {
     await this.#save(advance(this.#current(), outcome));
   }
 
-  /** Resolves when all files of the artifact are verified and durable. Rejects with `no-space` or `artifact-unusable`. */
+  /** Resolves when all files of the artifact are verified and durable. Rejects with `no-space` or `refused`. */
   async #storeFiles(artifact: OpenArtifact): Promise<void> {
     const { directory, places } = this.#options;
     await rm(places.files, { recursive: true, force: true });

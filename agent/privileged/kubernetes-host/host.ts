@@ -179,7 +179,7 @@ async function killContainers(): Promise<void> {
       });
     await delay(KILL_ROUND_MS);
   }
-  throw new TrivetError("kubernetes-host", `Cannot kill some pods (${messageOf(failure)}). Reboot this box.`);
+  throw new TrivetError("failed", `Cannot kill some pods (${messageOf(failure)}). Reboot this box.`);
 }
 
 function renderFile(file: ProgramFile, { secret, certificates }: BoxSpec): string {
@@ -196,12 +196,12 @@ function renderFile(file: ProgramFile, { secret, certificates }: BoxSpec): strin
   return [cert, ...(file.certificate.names ? certificates.crossSigned : []), key].join("");
 }
 
-/** Rejects with `kubernetes-host` if the memory cgroup, which the kubelet needs, is off. A Raspberry Pi's firmware turns it off. */
+/** Rejects with `failed` if the memory cgroup, which the kubelet needs, is off. A Raspberry Pi's firmware turns it off. */
 export async function requireMemoryCgroup(): Promise<void> {
   const controllers = await unlessMissing(readFile("/sys/fs/cgroup/cgroup.controllers", "utf8"));
   if (controllers === null ? existsSync("/sys/fs/cgroup/memory") : /\bmemory\b/.test(controllers)) return;
   throw new TrivetError(
-    "kubernetes-host",
+    "failed",
     "The kernel's memory cgroup is disabled. Add cgroup_enable=memory to the kernel's command line (/boot/firmware/cmdline.txt on a Raspberry Pi), and reboot.",
   );
 }

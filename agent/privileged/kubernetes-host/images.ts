@@ -43,7 +43,7 @@ type Outcome = { readonly names: readonly string[] } | { readonly fault: string;
 
 /**
  * Imports new archives, and reimports any whose images containerd has lost. If two archives have the same tag, the newer file wins, even
- * after a reboot. A bad archive does not stop the others. All bad archives are listed in a `bad-image` error at the end.
+ * after a reboot. A bad archive does not stop the others. All bad archives are listed in one error at the end.
  */
 export async function importImages(): Promise<void> {
   await undoUnsyncedImport();
@@ -79,7 +79,7 @@ export async function importImages(): Promise<void> {
   }
   await writeOutcomes(outcomes);
   await pin(namesIn(outcomes));
-  if (faults.length > 0) throw new TrivetError("bad-image", faults.join(" "));
+  if (faults.length > 0) throw new TrivetError("failed", faults.join(" "));
 }
 
 /** Returns no outcomes if the file is missing or corrupt. The next import rewrites it. */

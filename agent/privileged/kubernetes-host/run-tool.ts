@@ -18,17 +18,14 @@ export function findTool(name: string): string | null {
   return [own, ...directories.map((directory) => join(directory, name))].find(isExecutable) ?? null;
 }
 
-/** Like `findTool`, but throws `kubernetes-host` if the program is not found. */
+/** Like `findTool`, but throws `failed` if the program is not found. */
 export function requireTool(name: string): string {
   const path = findTool(name);
   if (path !== null) return path;
-  throw new TrivetError(
-    "kubernetes-host",
-    `${name} is not installed. Install the package trivet-kubernetes.`,
-  );
+  throw new TrivetError("failed", `${name} is not installed. Install the package trivet-kubernetes.`);
 }
 
-/** Resolves with what the program prints. Rejects with `kubernetes-host` if the program is missing or fails. */
+/** Resolves with what the program prints. Rejects with `failed` if the program is missing or fails. */
 export async function runTool(
   name: string,
   args: readonly string[],
@@ -43,7 +40,7 @@ export async function runTool(
   if (ran.status === "fulfilled") return ran.value.stdout;
   const isUnread = fed.status === "rejected" && !/EPIPE|PREMATURE/.test(fed.reason.code);
   const reason = isUnread ? messageOf(fed.reason) : ran.reason.stderr?.trim() || messageOf(ran.reason);
-  throw new TrivetError("kubernetes-host", `${name} failed: ${reason}`, { cause: ran.reason });
+  throw new TrivetError("failed", `${name} failed: ${reason}`, { cause: ran.reason });
 }
 
 function isExecutable(path: string): boolean {

@@ -4,14 +4,14 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 
 type Pieces = AsyncIterable<Uint8Array>;
 
-/** Encrypts for `recipient`, a public key such as `age1...`. Throws `signing-key-unusable` if the key is invalid. */
+/** Encrypts for `recipient`, a public key such as `age1...`. Throws `refused` if the key is invalid. */
 export async function* encryptAge(recipient: string, plain: Pieces): Pieces {
   const encrypter = new Encrypter();
   try {
     encrypter.addRecipient(recipient);
   } catch (cause) {
     const message = `${recipient} is not a valid age public key. Check it for typing errors.`;
-    throw new TrivetError("signing-key-unusable", message, { cause });
+    throw new TrivetError("refused", message, { cause });
   }
   yield* await encrypter.encrypt(ReadableStream.from(plain));
 }

@@ -51,7 +51,7 @@ export function listPresent(installed: Installed): readonly Pick<Manifest, "name
   );
 }
 
-/** Throws `wrong-release` if the artifact is older than `present.oldest`, or if an intermediate release must be installed first. */
+/** Throws `refused` if the artifact is older than `present.oldest`, or if an intermediate release must be installed first. */
 export function checkOrder(
   { name, version, number, after }: Manifest,
   present: InstalledRelease | undefined,
@@ -59,17 +59,17 @@ export function checkOrder(
   if (present === undefined) return;
   if (number < present.oldest)
     throw new TrivetError(
-      "wrong-release",
+      "refused",
       `${name} ${version} is older than the installed ${present.version} and the release before it. To go back that far, build the artifact again, which gives it a newer number.`,
     );
   if (present.number < after)
     throw new TrivetError(
-      "wrong-release",
+      "refused",
       `${name} ${version} cannot be installed over ${present.version}. First install a release whose number is at least ${after}.`,
     );
 }
 
-/** Checks the signatures and the board, and resolves with the signer's key id. Rejects with `artifact-untrusted` or `wrong-board`. */
+/** Checks the signatures and the board, and resolves with the signer's key id. Rejects with `untrusted` or `refused`. */
 export async function checkArtifact(
   { manifest, manifestBytes, signatures }: OpenArtifact,
   trusted: readonly KeyObject[],
@@ -78,7 +78,7 @@ export async function checkArtifact(
   const [{ compatible }, names] = [manifest, await boardNames()];
   if (compatible.length === 0 || compatible.some((name) => names.includes(name))) return keyId;
   throw new TrivetError(
-    "wrong-board",
+    "refused",
     `The artifact is for ${compatible.join(" or ")}, but this box is ${names.join(", ")}. To override, set the board name in /${OWN_NAMES}.`,
   );
 }

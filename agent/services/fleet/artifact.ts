@@ -71,7 +71,7 @@ const MANIFEST = object({
 });
 export type Manifest = Parsed<typeof MANIFEST>;
 
-/** Throws `artifact-unusable`. */
+/** Throws `refused`. */
 function parseManifest(bytes: Uint8Array): Manifest {
   const manifest = isUtf8(bytes) ? parseJsonObject(bytes) : null;
   if (manifest === null) throw unusable("the manifest is not a valid JSON object");
@@ -84,10 +84,10 @@ function parseManifest(bytes: Uint8Array): Manifest {
 }
 
 function unusable(reason: string, cause?: unknown): TrivetError {
-  return new TrivetError("artifact-unusable", `Invalid artifact: ${reason}.`, { cause });
+  return new TrivetError("refused", `Invalid artifact: ${reason}.`, { cause });
 }
 
-/** Passes `body` through, and throws `artifact-unusable` at the end if its hash does not match the manifest. */
+/** Passes `body` through, and throws `refused` at the end if its hash does not match the manifest. */
 async function* checkedBody(
   file: ArtifactFile,
   body: AsyncIterable<Uint8Array>,
@@ -110,7 +110,7 @@ export interface Artifact {
   readonly signatures: readonly Signature[];
   /**
    * Iterates over the files in order, and can be used only once. Read each body to its end, because its hash is checked only there: a
-   * mismatch with the manifest throws `artifact-unusable`. The artifact is fully validated only when the iteration has finished.
+   * mismatch with the manifest throws `refused`. The artifact is fully validated only when the iteration has finished.
    */
   files(): AsyncIterable<{ readonly file: ArtifactFile; readonly body: AsyncIterable<Uint8Array> }>;
 }
@@ -119,7 +119,7 @@ export interface OpenArtifact extends Artifact {
   readonly manifest: Manifest;
 }
 
-/** Reads the manifest and the signatures, without verifying them. Throws `artifact-unusable`. */
+/** Reads the manifest and the signatures, without verifying them. Throws `refused`. */
 export async function openArtifact(source: Readable): Promise<OpenArtifact> {
   const entries = tarEntries(source);
   const manifestBytes = await readSmall(await nextEntry(entries, MANIFEST_ENTRY), MANIFEST_BYTES_MAX);
@@ -144,7 +144,7 @@ export async function openArtifact(source: Readable): Promise<OpenArtifact> {
   };
 }
 
-/** Reads all files of the artifact, which verifies their checksums. Rejects with `artifact-unusable`. */
+/** Reads all files of the artifact, which verifies their checksums. Rejects with `refused`. */
 export async function verifyFiles(artifact: Artifact): Promise<void> {
   for await (const { body } of artifact.files()) for await (const _ of body);
 }
@@ -225,7 +225,7 @@ async function addEntry(
   await writer.close();
 }
 
-/** Builds an unsigned artifact from the files at `paths`. Throws `artifact-unusable` if boxes would reject it. */
+/** Builds an unsigned artifact from the files at `paths`. Throws `refused` if boxes would reject it. */
 export async function buildArtifact(
   description: Omit<Manifest, "files">,
   paths: readonly string[],

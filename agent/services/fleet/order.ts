@@ -27,7 +27,7 @@ export function signOrder(order: Order, grantKey: KeyObject): string {
   return signJson("order", order, [grantKey]).toString();
 }
 
-/** Throws `order-untrusted` or `malformed-message`. */
+/** Throws `untrusted` or `malformed-message`. */
 export function openOrder(signed: string, grantKey: KeyObject): Order {
   const malformed = (fault: string) => new TrivetError("malformed-message", `Invalid order: ${fault}.`);
   return parse(ORDER, openJson("order", Buffer.from(signed), [grantKey], malformed).content, malformed);

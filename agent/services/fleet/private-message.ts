@@ -136,7 +136,7 @@ export interface Channel {
   readonly other: Uint8Array;
 }
 
-/** Resolves with the packet, or with null if it is too large. Rejects with `signing-key-unusable`. */
+/** Resolves with the packet, or with null if it is too large. Rejects with `refused`. */
 export async function sealBatch(channel: Channel, batch: Batch): Promise<Buffer | null> {
   const plain = BATCH.encode(batch);
   if (plain.length > PLAIN_BYTES_MAX) return null;
@@ -161,7 +161,7 @@ export function openBatch({ fleet, site, own, other }: Channel, packet: Buffer):
 
 /**
  * A receipt's signature covers the hash of the batch's packet. Every packet is unique, so a receipt answers exactly one. The usual receipt,
- * `STORED`, is only that signature. Throws `signing-key-unusable`.
+ * `STORED`, is only that signature. Throws `refused`.
  */
 export function sealReceipt(channel: Channel, packet: Uint8Array, receipt: Receipt): Buffer {
   const isUsual = isDeepStrictEqual(receipt, STORED);

@@ -50,7 +50,7 @@ export function findSigners(
   return keys.filter(hasSigned).map(idOfKey);
 }
 
-/** Returns the id of a trusted key that has signed `bytes`. If there is none, throws `<what>-untrusted`, such as `artifact-untrusted`. */
+/** Returns the id of a trusted key that has signed `bytes`. If there is none, throws `untrusted`. */
 export function verifySigned(
   what: Signed,
   bytes: Uint8Array,
@@ -62,7 +62,7 @@ export function verifySigned(
   const by = signatures.map(({ keyId }) => keyId).join(", ") || "none";
   const trust = trusted.map(idOfKey).join(", ") || "none";
   throw new TrivetError(
-    `${what}-untrusted`,
+    "untrusted",
     `The ${what} is not signed with a trusted key (signatures: ${by}; trusted keys: ${trust}). Sign it with a trusted key, or trust the signer's key.`,
   );
 }
@@ -156,6 +156,6 @@ function parseKey(parse: () => KeyObject, path: string, kind: string): KeyObject
     throw new Error(`the key type is ${key.asymmetricKeyType}`);
   } catch (cause) {
     const message = `${path} is not an Ed25519 ${kind} key in PEM format (${messageOf(cause)}). Create one with trivet fleet keygen or trivet artifact keygen.`;
-    throw new TrivetError("signing-key-unusable", message, { cause });
+    throw new TrivetError("refused", message, { cause });
   }
 }

@@ -53,7 +53,7 @@ export const DEADLINE_MS = 120_000;
 export const IMPORT_MS = 3_600_000;
 const RESULT_BYTES_MAX = 16 * 1024 * 1024;
 
-/** Sends a command to the root program. Rejects with `kubernetes-host`, whose message includes the root program's reason. */
+/** Sends a command to the root program. Rejects with `failed`, whose message includes the root program's reason. */
 export async function callHost<Verb extends Exclude<keyof HostVerbs, "export-image">>(
   verb: Verb,
   argument: HostVerbs[Verb],
@@ -76,8 +76,8 @@ export async function openHost<Verb extends keyof HostVerbs>(
   const response = await responseTo(sent, bytesMax).catch((cause: unknown) => {
     if (argument instanceof Readable && argument.errored instanceof TrivetError) throw argument.errored;
     const message = `Cannot reach the trivet-kubernetes service (${messageOf(cause)}). Install the package trivet-kubernetes, or see: systemctl status trivet-kubernetes.socket`;
-    throw new TrivetError("kubernetes-host", message, { cause });
+    throw new TrivetError("failed", message, { cause });
   });
-  if (response.statusCode !== 200) throw new TrivetError("kubernetes-host", await text(response));
+  if (response.statusCode !== 200) throw new TrivetError("failed", await text(response));
   return response;
 }

@@ -78,7 +78,7 @@ export class ArtifactCache {
     }
   }
 
-  /** Resolves with the path of the artifact, once its hash has been checked. Rejects with `download-mismatch`, `no-space` or another error. */
+  /** Resolves with the path of the artifact, once its hash has been checked. Rejects with `refused`, `no-space` or another error. */
   async fetch(entry: SoftwareEntry, web: WebOptions): Promise<string> {
     const { sha256, from } = entry;
     const before = this.#get(sha256);
@@ -91,10 +91,7 @@ export class ArtifactCache {
       // Report a mismatch only if this attempt got every byte from the server. Otherwise a power cut or another box may be the cause.
       if (before.bytes > 0 || this.#suspect.has(sha256))
         throw new TrivetError("download-failed", "the file was damaged, and is fetched again");
-      throw new TrivetError(
-        "download-mismatch",
-        `the SHA-256 of ${showUrl(from)} is not the one in the document`,
-      );
+      throw new TrivetError("refused", `the SHA-256 of ${showUrl(from)} is not the one in the document`);
     }
     const complete = this.#pathOf({ sha256, state: "complete" });
     await rename(path, complete);
@@ -217,5 +214,5 @@ export class ArtifactCache {
 }
 
 function wrongLength(url: string, bytes: number): TrivetError {
-  return new TrivetError("download-mismatch", `${showUrl(url)} does not have the ${bytes} bytes announced`);
+  return new TrivetError("refused", `${showUrl(url)} does not have the ${bytes} bytes announced`);
 }

@@ -13,7 +13,7 @@ interface ChannelOptions extends WebContext {
 
 /**
  * Downloads the document at this box's `update-channel` URL, and stores it if it is new. The whole site then follows that channel, until
- * any box has the setting `off`. Rejects with `download-failed`, `channel-untrusted`, `document-refused` or an error of the store.
+ * any box has the setting `off`. Rejects with `download-failed`, `untrusted`, `document-refused` or an error of the store.
  */
 export async function pollChannel({
   objects,

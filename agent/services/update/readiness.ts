@@ -60,7 +60,7 @@ export const KUBERNETES_PACKAGE = "trivet-kubernetes";
 
 /**
  * Returns whether installing an artifact needs a drain or a backup, which is the case only for a new minor version of Kubernetes. Throws
- * `wrong-release` for a version change that Kubernetes does not support (kubernetes.io/releases/version-skew-policy).
+ * `refused` for a version change that Kubernetes does not support (kubernetes.io/releases/version-skew-policy).
  */
 export function planMinorUpgrade(
   { name, version }: Pick<Manifest, "name" | "version">,
@@ -73,12 +73,12 @@ export function planMinorUpgrade(
   const [lowest, highest] = [Math.min(...minors), Math.max(...minors)];
   if (next < highest)
     throw new TrivetError(
-      "wrong-release",
+      "refused",
       `Kubernetes cannot go back from 1.${highest} to 1.${next}. Publish a release of 1.${highest}.`,
     );
   if (next > lowest + 1)
     throw new TrivetError(
-      "wrong-release",
+      "refused",
       `Kubernetes cannot skip a minor version. Install 1.${lowest + 1} on all boxes first.`,
     );
   const own = minorOf(boxes.find((box) => box.nodeId === nodeId)?.version ?? "");

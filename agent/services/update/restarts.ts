@@ -26,8 +26,8 @@ const SAMPLE_MS = 2_000;
 const [STEADY_MS, DEADLINE_MS] = [20_000, 300_000];
 
 /**
- * Gives the agent the fleet's settings that need a restart. To `Turns`, this is one more installer. Its installation restarts the agent with
- * the new settings, and its transaction is their trial (see `LiveSettings`), which `verifyTrial` decides.
+ * Gives the agent the fleet's settings that need a restart. To `Turns`, this is one more installer. Its installation restarts the agent
+ * with the new settings, and its transaction is their trial (see `LiveSettings`), which `verifyTrial` decides.
  */
 export class Restarts implements TurnInstaller {
   readonly #options: RestartsOptions;
@@ -50,14 +50,14 @@ export class Restarts implements TurnInstaller {
     };
   }
 
-  /** Rejects with `wrong-release` if another machine has the new site address. */
+  /** Rejects with `refused` if another machine has the new site address. */
   async install(_path: string, { id, sha256 }: Pick<InstallRequest, "id" | "sha256">): Promise<void> {
     const { live, restart } = this.#options;
     const address = live.pending?.settings.siteAddress?.address;
     if (address !== undefined) await this.#assertFree(address);
     // The documents may have changed since the turn began.
     if (live.pending?.sha256 !== sha256)
-      throw new TrivetError("interrupted", "the fleet's settings have changed again");
+      throw new TrivetError("failed", "the fleet's settings have changed again");
     await live.beginTrial({
       id,
       remote: live.pending.remote,
@@ -76,7 +76,7 @@ export class Restarts implements TurnInstaller {
       );
     const owner = isOwn ? null : await findAddressOwner(address, clock);
     if (owner !== null)
-      throw new TrivetError("wrong-release", `another machine (${owner}) has the address ${address}`);
+      throw new TrivetError("refused", `another machine (${owner}) has the address ${address}`);
   }
 }
 

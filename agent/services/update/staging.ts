@@ -113,7 +113,7 @@ export class Staging {
       const { name, version, number } = manifest;
       await checkArtifact(artifact, await readTrustedKeys(settings.artifactKeys, logger));
       if (name !== wanted.name)
-        throw new TrivetError("artifact-unusable", `The artifact is named ${name}, not ${wanted.name}.`);
+        throw new TrivetError("refused", `The artifact is named ${name}, not ${wanted.name}.`);
       await verifyFiles(artifact);
       return { release: { ...wanted, version, number }, manifest, path };
     } finally {

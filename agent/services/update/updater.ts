@@ -224,7 +224,7 @@ export class Updater {
     if (installer && state.turn?.nodeId === nodeId && state.turn.release.name !== SETTINGS_RELEASE)
       yield { what: "turn", node, is: "pending", why: messageOf(installer) };
     for (const why of this.#workloads?.problems ?? []) yield { what: "workloads", node, is: "pending", why };
-    const is = isTrivetError(channel, "document-refused", "channel-untrusted") ? "refused" : "unreachable";
+    const is = isTrivetError(channel, "document-refused", "untrusted") ? "refused" : "unreachable";
     if (channel) yield { what: "channel", node, is, why: messageOf(channel) };
     if (channelExpiresMs === null || clock.wallMs() < channelExpiresMs) return;
     const why = `its newest file was valid until ${new Date(channelExpiresMs).toISOString()}, so updates may be missing`;

@@ -191,15 +191,15 @@ export class Workloads {
   }
 
   /**
-   * Repeats `attempt` until it succeeds. Rejects with `workload-failed` after `timeoutMs`, or at once if Kubernetes rejects an object. Rejects
-   * with `interrupted` if the release is no longer the target, or if the controllers have moved to another box.
+   * Repeats `attempt` until it succeeds. Rejects with `workload-failed` after `timeoutMs`, or at once if Kubernetes rejects an object.
+   * Rejects with `failed` if the release is no longer the target, or if the controllers have moved to another box.
    */
   #within<T>(timeoutMs: number, { path }: Staged, attempt: () => Promise<T>): Promise<T> {
     const { scope, clock, box } = this.#options;
     const endMs = clock.nowMs() + timeoutMs;
     return retry(scope, POLL_MS, async () => {
       const isTarget = box.controlling !== null && this.#artifacts.some((each) => each.path === path);
-      if (!isTarget) throw new TrivetError("interrupted", "the target has changed");
+      if (!isTarget) throw new TrivetError("failed", "the target has changed");
       return attempt().catch((error: unknown) => {
         const isFinal = isTrivetError(error, "invalid-object", "workload-failed") || clock.nowMs() >= endMs;
         if (isFinal) throw new TrivetError("workload-failed", messageOf(error));

@@ -67,14 +67,14 @@ t.test("verifySigned() requires a signature from at least one trusted key", asyn
     Readable.from([await readFile(await makeArtifact(t))]),
   );
   t.throws(() => verifySigned("artifact", manifestBytes, signatures, [stranger.publicKey]), {
-    code: "artifact-untrusted",
+    code: "untrusted",
   });
-  t.throws(() => verifySigned("artifact", manifestBytes, [], [publicKey]), { code: "artifact-untrusted" });
+  t.throws(() => verifySigned("artifact", manifestBytes, [], [publicKey]), { code: "untrusted" });
   const both = [...signatures, signWith(stranger.privateKey, "artifact", manifestBytes)];
   t.ok(verifySigned("artifact", manifestBytes, both, [stranger.publicKey]));
   const [forged] = signatures.map((each) => ({ ...each, signature: Buffer.alloc(64) }));
   t.throws(() => verifySigned("artifact", manifestBytes, forged ? [forged] : [], [publicKey]), {
-    code: "artifact-untrusted",
+    code: "untrusted",
   });
 });
 

@@ -385,7 +385,7 @@ for (const [engine, database] of Object.entries(databases))
 
     await t.test("a database serves one fleet", async (t) => {
       await t.rejects(new OfficeStore(database, "towers", systemClock).store([]), {
-        code: "database-unusable",
+        code: "cannot-start",
         message: /fleet shop/,
       });
     });

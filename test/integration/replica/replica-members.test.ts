@@ -83,7 +83,8 @@ testMembers(
       code: "member-retired",
     });
     await t.rejects(leader.members.change({ voters: [], learners: [] }, DEADLINE_MS), {
-      code: "invalid-configuration",
+      code: "failed",
+      message: /at least one voter/,
     });
     await t.rejects(members.get("b").replica.members.change({ voters: [a], learners: [] }, 1_000), {
       code: "not-leader",

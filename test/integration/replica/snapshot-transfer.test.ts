@@ -68,7 +68,7 @@ function untilInstalled(members: MemberSet, letter: string): Promise<true> {
 
 testMembers("a source serves one receiver at a time, and refuses unusable requests", async (t, members) => {
   await t.rejects(open(members, "e", 0, "two"), { code: "other-cluster" });
-  await t.rejects(open(members, "e", 1_000), { code: "snapshot-too-old" });
+  await t.rejects(open(members, "e", 1_000), { code: "failed", message: /snapshot must include entry/ });
   const id = await open(members, "e");
   t.equal(await open(members, "e"), id, "a repeated request gets the same snapshot");
   await t.rejects(open(members, "f"), { code: "busy" });

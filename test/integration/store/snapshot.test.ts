@@ -179,10 +179,12 @@ t.test("receiveSnapshot()", async (t) => {
     if (app === undefined || state === undefined) throw new Error("two files");
     const { position } = snapshot;
     await t.rejects(target.store.receiveSnapshot({ ...snapshot, files: [app] }), {
-      code: "snapshot-corrupt",
+      code: "failed",
+      message: /snapshot was not installed/,
     });
     await t.rejects(target.store.receiveSnapshot({ ...snapshot, files: [app, app] }), {
-      code: "snapshot-corrupt",
+      code: "failed",
+      message: /snapshot was not installed/,
     });
     const wrong: [string, SnapshotManifest, RegExp][] = [
       ["position", { ...snapshot, position: { ...position, index: position.index + 1 } }, /is at log entry/],
@@ -192,12 +194,15 @@ t.test("receiveSnapshot()", async (t) => {
     for (const [what, manifest, message] of wrong) {
       const receiver = await target.store.receiveSnapshot(manifest);
       await copySnapshot(snapshot, receiver);
-      await t.rejects(receiver.install(), { code: "snapshot-corrupt", message }, what);
+      await t.rejects(receiver.install(), { code: "failed", message }, what);
       await t.rejects(receiver.install(), GONE);
     }
     const receiver = await target.store.receiveSnapshot(snapshot);
     await t.rejects(target.store.receiveSnapshot(snapshot), { code: "store-busy" });
-    await t.rejects(receiver.write("app.db", app.bytes, new Uint8Array(1)), { code: "snapshot-corrupt" });
+    await t.rejects(receiver.write("app.db", app.bytes, new Uint8Array(1)), {
+      code: "failed",
+      message: /snapshot was not installed/,
+    });
     await receiver.discard();
     await t.rejects(receiver.write("app.db", 0, new Uint8Array(1)), GONE);
     t.same(await target.dump(), before);
@@ -219,7 +224,7 @@ t.test("receiveSnapshot()", async (t) => {
     await receiver.write("app.db", 0, app);
     await receiver.write("state.db", 0, await readFile(join(node.directory, "state.db")));
     await t.rejects(receiver.install(), {
-      code: "snapshot-corrupt",
+      code: "failed",
       message: /state.db is at log entry 4, expected 3/,
     });
     await later.close();
@@ -241,7 +246,7 @@ t.test("receiveSnapshot()", async (t) => {
       const receiver = await target.store.receiveSnapshot({ ...snapshot, files });
       await copySnapshot(snapshot, receiver);
       await receiver.write("app.db", 0, bytes);
-      await t.rejects(receiver.install(), { code: "snapshot-corrupt", message });
+      await t.rejects(receiver.install(), { code: "failed", message });
     }
     await snapshot.close();
     t.same(await target.dump(), before);

@@ -46,7 +46,7 @@ export class ModelReceiver implements SnapshotReceiver {
       await later(() => {
         for (const { name, sha256: wanted } of manifest.files) {
           if (sha256(this.#images.get(name) ?? Buffer.alloc(0)) === wanted) continue;
-          throw new TrivetError("snapshot-corrupt", `The model finds ${name} damaged.`);
+          throw new TrivetError("failed", `The model finds ${name} damaged.`);
         }
       });
       await install(this.#images);

@@ -134,7 +134,7 @@ t.test("three boxes install what the fleet's document names", async (t) => {
       id: "0".repeat(16),
       sha256: "0".repeat(64),
     });
-    await t.rejects(asAgent, { code: "wrong-release" });
+    await t.rejects(asAgent, { code: "refused", message: /is older than the installed/ });
     site.setScript("");
     const asRoot = runTrivet(["firmware", "install", path, "--socket", site.socketOf(agent, "root")]);
     await site.starveInstallers(12_000);

@@ -388,7 +388,7 @@ t.test("the API answers requests that come in one packet in order", async (t) =>
 t.test("startApiServer() says that its port is taken, and what to do", async (t) => {
   const { port } = await start(t);
   await t.rejects(start(t, { port }), {
-    code: "port-in-use",
+    code: "cannot-start",
     message: new RegExp(`127.0.0.1:${port}.*--http`),
   });
 });

@@ -83,7 +83,7 @@ t.test("listenOnPath() replaces a stale socket, and nothing else", async (t) => 
   await listenOnPath(first, path);
   t.teardown(() => first.close());
   await t.rejects(listenOnPath(createServer(), path), {
-    code: "socket-unavailable",
+    code: "cannot-start",
     message: /another program.*--socket/,
   });
   t.ok(first.listening);
@@ -102,6 +102,10 @@ t.test("listenOnPath() replaces a stale socket, and nothing else", async (t) => 
   await writeFile(file, "kept");
   await mkdir(`${path}-dir`);
   for (const taken of [file, `${path}-dir`, join(path, "nowhere"), `/${"x".repeat(107)}`])
-    await t.rejects(listenOnPath(createServer(), taken), { code: "socket-unavailable" }, taken);
+    await t.rejects(
+      listenOnPath(createServer(), taken),
+      { code: "cannot-start", message: /Cannot listen on/ },
+      taken,
+    );
   t.ok((await stat(file)).isFile());
 });

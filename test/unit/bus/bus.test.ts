@@ -470,8 +470,8 @@ t.test("open() rejects with port-in-use, naming host and port", async (t) => {
   t.teardown(() => a.close());
   const port = Number(new URL(urlOf(a)).port);
   const second = openBus("b", { listen: { host: "127.0.0.1", port } });
-  await t.rejects(second, { code: "port-in-use", message: new RegExp(`127\\.0\\.0\\.1:${port}.*--mqtt`) });
+  await t.rejects(second, { code: "cannot-start", message: new RegExp(`127\\.0\\.0\\.1:${port}.*--mqtt`) });
   const nowhere = openBus("b", { listen: { host: "192.0.2.1", port: 0 } });
-  await t.rejects(nowhere, { code: "listen-failed" });
+  await t.rejects(nowhere, { code: "failed", message: /Choose a local address/ });
   t.ok(await nowhere.catch((error: unknown) => isTrivetError(error)));
 });

@@ -10,7 +10,7 @@ import { ListenError } from "../../../agent/platform/listen.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 
 function portInUse(flag: string): ListenError {
-  return new ListenError("port-in-use", "the port is already in use", { cause: null, flag });
+  return new ListenError("cannot-start", "the port is already in use", { cause: null, flag });
 }
 
 function load(remote: RemoteSettings) {

@@ -38,8 +38,8 @@ t.test("openDocument() returns the signed content and its signers", async (t) =>
   t.strictSame(notes, []);
   t.match(keyId, /^[0-9a-f]{32}$/);
   t.strictSame(openDocument(signText(JSON.stringify(SHOP, null, 2)), [publicKey]).content, SHOP);
-  t.throws(() => openDocument(bytes, []), { code: "document-untrusted" });
-  t.throws(() => openDocument(signDocument(SHOP, []), [publicKey]), { code: "document-untrusted" });
+  t.throws(() => openDocument(bytes, []), { code: "untrusted" });
+  t.throws(() => openDocument(signDocument(SHOP, []), [publicKey]), { code: "untrusted" });
 });
 
 t.test("openDocument() rejects a document with any byte changed or missing", async (t) => {

@@ -33,7 +33,7 @@ t.test("findStolenBoxes() follows only the part of an order that the site has no
   };
   t.throws(
     () => findStolenBoxes(siteWith(first), forged),
-    { code: "order-untrusted" },
+    { code: "untrusted" },
     "the thief has the site's key",
   );
 });

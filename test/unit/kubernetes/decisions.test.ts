@@ -82,7 +82,7 @@ t.test("withBox() says when there is no subnet left", async (t) => {
   const add = (nth: number): Roster =>
     withBox(roster, { nodeId: `${nth}`, name: `box-${nth}`, address: null, ports: [] });
   for (let nth = 0; nth < 254; nth++) roster = add(nth);
-  t.throws(() => add(254), { code: "too-many-boxes" });
+  t.throws(() => add(254), { code: "failed", message: /At most 254 boxes/ });
 });
 
 t.test(

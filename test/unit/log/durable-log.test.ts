@@ -322,8 +322,8 @@ t.test("close() writes the last commit index, is idempotent, and ends the log", 
   const last = log.append({ entries: [command(1, 1)], hardState: hardState(1, "a", 0) });
   const hint = log.append({ entries: [], hardState: hardState(1, "a", 1) });
   await Promise.all([log.close(), log.close(), last, hint]);
-  await t.rejects(log.append({ entries: [command(2, 1)] }), { code: "log-closed" });
-  await t.rejects(log.compact({ index: 1, term: 1 }), { code: "log-closed" });
+  await t.rejects(log.append({ entries: [command(2, 1)] }), { code: "failed", message: /log is closed/ });
+  await t.rejects(log.compact({ index: 1, term: 1 }), { code: "failed", message: /log is closed/ });
   t.same((await reopen(directory)).recovered.hardState, hardState(1, "a", 1));
 });
 

@@ -417,7 +417,7 @@ t.test("a log in another format is refused with log-version, and not treated as 
   );
   await overwrite(directory, FIRST, 0, frame);
   await t.rejects(openLog(directory), {
-    code: "log-version",
+    code: "cannot-start",
     message: /format 1, but this release reads format 2/,
   });
 });

@@ -241,11 +241,15 @@ t.test("bindTo() keeps the name of the cluster, and refuses another one", async 
   await first.bindTo("store");
   await makeLog(path);
   await first.joinCluster("c", true);
-  await t.rejects(first.bindTo("shop"), { code: "cluster-mismatch", message: /"store", not "shop"/ });
+  await t.rejects(first.bindTo("shop"), { code: "cannot-start", message: /"store", not "shop"/ });
   await first.close();
 
   const second = await open(path);
-  await t.rejects(second.bindTo("shop"), { code: "cluster-mismatch" }, "also after a restart");
+  await t.rejects(
+    second.bindTo("shop"),
+    { code: "cannot-start", message: /"store", not "shop"/ },
+    "also after a restart",
+  );
   await second.close();
 });
 
@@ -280,13 +284,13 @@ t.test("open() refuses data whose key was lost or swapped: the member is bound t
   const path = await newPath(t);
   await (await open(path)).close();
   for (const name of ["identity.key", "identity.key.copy"]) await rm(join(path, name));
-  await t.rejects(open(path), { code: "identity-mismatch", message: /identity\.key and node\.json/ });
+  await t.rejects(open(path), { code: "cannot-start", message: /identity\.key and node\.json/ });
 });
 
 t.test("open() reports a directory that cannot be created", async (t) => {
   // The kernel returns ENOENT here, although /proc exists.
   await t.rejects(open("/proc/trivet-test"), {
-    code: "data-unreadable",
+    code: "cannot-start",
     message: /\/proc\/trivet-test.*ENOENT/,
   });
 });
@@ -294,7 +298,7 @@ t.test("open() reports a directory that cannot be created", async (t) => {
 t.test("lockDirectory() names the caller's flag in its error", async (t) => {
   const user = { program: "installer", flag: "--state" };
   // The kernel does not allow creating files in /proc.
-  await t.rejects(lockDirectory("/proc", user), { code: "data-unreadable", message: /with --state\.$/ });
+  await t.rejects(lockDirectory("/proc", user), { code: "cannot-start", message: /with --state\.$/ });
 });
 
 t.test("a path that is too long for a socket can still be locked", async (t) => {
@@ -369,14 +373,14 @@ t.test("if node.json is in an unreadable block, its backup is used", async (t) =
   };
   t.strictSame(await lost("node.json"), record);
   t.strictSame(await lost("node.json.copy"), record);
-  await t.rejects(lost("node.json", "node.json.copy"), { code: "data-unreadable" });
+  await t.rejects(lost("node.json", "node.json.copy"), {
+    code: "cannot-start",
+    message: /node\.json and its copy/,
+  });
 });
 
 t.test("damaged files get a clear error and are left alone", async (t) => {
-  for (const [file, code] of [
-    ["identity.key", "identity-unreadable"],
-    ["node.json", "data-unreadable"],
-  ] as const) {
+  for (const file of ["identity.key", "node.json"]) {
     const path = await newPath(t);
     await (await open(path)).close();
     await rm(join(path, `${file}.copy`));
@@ -384,7 +388,7 @@ t.test("damaged files get a clear error and are left alone", async (t) => {
       await writeFile(join(path, file), content);
       await t.rejects(
         open(path),
-        { code, message: new RegExp(file.replace(".", "\\.")) },
+        { code: "cannot-start", message: new RegExp(file.replace(".", "\\.")) },
         `${file}: ${content}`,
       );
       t.equal(await readFile(join(path, file), "utf8"), content);

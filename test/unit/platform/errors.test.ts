@@ -1,4 +1,5 @@
 import t from "tap";
+import { describeError } from "../../../agent/core/api/http/api-response.ts";
 import {
   ERRORS,
   type ErrorCode,
@@ -28,4 +29,10 @@ t.test("parseErrorCode() treats an unknown code as an internal error with an unk
   for (const text of ["from-the-future", "", "constructor", "__proto__"])
     t.equal(parseErrorCode(text), "internal", text);
   t.strictSame(errorTraits("internal"), { outcome: "unknown", http: 500 });
+});
+
+t.test("the HTTP API reports an internal code as `failed`, with its message", async (t) => {
+  const bodyOf = (code: ErrorCode): unknown => JSON.parse(describeError(code, "Why.").body);
+  t.strictSame(bodyOf("log-full"), { code: "failed", error: "Why." });
+  t.strictSame(bodyOf("disk-full"), { code: "disk-full", error: "Why." });
 });

@@ -489,7 +489,7 @@ t.test("a node can only report for itself", async (t) => {
     ["c".repeat(32), b.memberId],
     ["d".repeat(32), idOf("d")],
   ] as const) {
-    const refused = t.rejects(send(from, member), { code: "not-a-member" });
+    const refused = t.rejects(send(from, member), { code: "failed", message: /not a member/ });
     await group.pass(0.5);
     await refused;
   }

@@ -60,11 +60,11 @@ t.test("the agent may install a newer release or the previous one, but nothing o
       return releaseAfter(present, release(number), "");
     }, undefined);
   t.equal(installAll(11, 12, 11, 13, 11)?.number, 11);
-  t.throws(() => installAll(12, 3), { code: "wrong-release" });
-  t.throws(() => installAll(10, 11, 12, 10), { code: "wrong-release" });
+  t.throws(() => installAll(12, 3), { code: "refused", message: /is older than the installed/ });
+  t.throws(() => installAll(10, 11, 12, 10), { code: "refused", message: /is older than the installed/ });
   t.throws(
     () => installAll(10, 11, 12, 11, 10),
-    { code: "wrong-release" },
+    { code: "refused", message: /is older than the installed/ },
     "going back does not open the way further back",
   );
   t.throws(

@@ -1,5 +1,5 @@
 import type { IncomingHttpHeaders } from "node:http";
-import { type ErrorCode, errorTraits } from "../../../platform/errors.ts";
+import { type ErrorCode, errorTraits, publicCode } from "../../../platform/errors.ts";
 import type { TextPieces } from "../../../platform/json/write-json.ts";
 import type { Logger } from "../../../platform/logger.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
@@ -45,7 +45,7 @@ export function describeError(code: ErrorCode, message: string): ErrorResponse {
       // This header makes a browser ask for the token. The user name is ignored.
       ...(status === 401 ? { "www-authenticate": 'Basic realm="Trivet", charset="UTF-8"' } : {}),
     },
-    body: `${JSON.stringify({ code, error: message })}\n`,
+    body: `${JSON.stringify({ code: publicCode(code), error: message })}\n`,
   };
 }
 

@@ -182,5 +182,5 @@ export class BrokerAccess {
 }
 
 function denied(message: string): TrivetError {
-  return new TrivetError("mqtt-denied", message);
+  return new TrivetError("failed", message);
 }

@@ -83,7 +83,7 @@ export class EmbeddedBroker implements Route {
   #droppedSlow = 0;
   #url = "";
 
-  /** Starts listening. Rejects with `port-in-use` or `listen-failed`, naming host and port. */
+  /** Starts listening. Rejects with `cannot-start` or `failed`, naming host and port. */
   static async open(options: EmbeddedBrokerOptions): Promise<EmbeddedBroker> {
     const broker = new EmbeddedBroker(options);
     await broker.#aedes.listen();
@@ -380,5 +380,5 @@ function listenError(cause: Error, { host, port }: ListenAddress): TrivetError {
     ? "the port is in use. Stop the other program (see ss -ltnp), or choose another"
     : `${cause.message}. Choose a local`;
   const message = `The MQTT broker cannot listen on ${host}:${port}: ${advice} address with --mqtt HOST:PORT.`;
-  return new TrivetError(isInUse ? "port-in-use" : "listen-failed", message, { cause });
+  return new TrivetError(isInUse ? "cannot-start" : "failed", message, { cause });
 }

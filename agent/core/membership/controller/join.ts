@@ -90,7 +90,7 @@ export async function requestJoin(options: Requester, memberId: string): Promise
 
 function stillActive(): TrivetError {
   return new TrivetError(
-    "member-active",
+    "failed",
     "An earlier instance of this node is still an active member. This node can rejoin once that instance stops.",
   );
 }

@@ -144,7 +144,7 @@ const TAKE_LEAD_MS = 5_000;
 async function giveLead(replica: Replica, memberId: string): Promise<Uint8Array> {
   if (!replica.status().voters.includes(memberId))
     throw new TrivetError(
-      "no-vote",
+      "failed",
       "Only a voter can become the leader. Voters are chosen automatically by score.",
     );
   await replica.leadership.handOver(TAKE_LEAD_MS, memberId);

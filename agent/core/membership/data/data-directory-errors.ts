@@ -6,7 +6,7 @@ import { TrivetError } from "../../../platform/trivet-error.ts";
 
 /** Errors that prevent an agent from starting with a data directory, each with advice for the operator. */
 
-/** Opens the directory, and creates it if it is missing. Rejects with `data-unreadable`. */
+/** Opens the directory, and creates it if it is missing. Rejects with `cannot-start`. */
 export async function openReadable(path: string): Promise<Directory> {
   try {
     const directory = await NodeDirectory.open(path);
@@ -15,7 +15,7 @@ export async function openReadable(path: string): Promise<Directory> {
     const { uid } = await stat(directory.path);
     if (process.getuid?.() === 0 && uid !== 0)
       throw new TrivetError(
-        "data-unreadable",
+        "cannot-start",
         `Refusing to run as root: ${path} belongs to user ${uid}. Run the agent as that user (systemctl start trivet), or choose another directory with --data.`,
       );
     return directory;
@@ -27,7 +27,7 @@ export async function openReadable(path: string): Promise<Directory> {
 /** Matches the entries that the agent creates. Users may keep other files in the same directory. */
 const OWN_ENTRY = /^(raft|measure|scratch|((app|state)\.db|snapshot-|(identity|keys|node|peers)\.).*)$/;
 
-/** Rejects with `data-unreadable` if this user cannot access one of the agent's files, such as after a run as another user. */
+/** Rejects with `cannot-start` if this user cannot access one of the agent's files, such as after a run as another user. */
 export async function requireOwnFiles(path: string): Promise<void> {
   const entries = (await readdir(path)).filter((name) => OWN_ENTRY.test(name));
   const logs = entries.includes("raft") ? await readdir(join(path, "raft")).catch(() => []) : [];
@@ -42,7 +42,7 @@ export async function requireOwnFiles(path: string): Promise<void> {
 const UNREADABLE = ["ENOENT", "EACCES", "EPERM", "EROFS", "ENOTDIR", "EEXIST", "ENAMETOOLONG"];
 
 /**
- * Converts a file access error to `data-unreadable`, and returns other errors unchanged. `file` is the path that failed, and `flag` is the
+ * Converts a file access error to `cannot-start`, and returns other errors unchanged. `file` is the path that failed, and `flag` is the
  * command-line flag that selects another directory.
  */
 export async function toReadable(
@@ -57,7 +57,7 @@ export async function toReadable(
     (code === "EACCES" || code === "EPERM" ? await describeOwner(path, file) : null) ??
     "It must be a directory that this user can read and write. Fix its owner and permissions";
   return new TrivetError(
-    "data-unreadable",
+    "cannot-start",
     `Cannot use the data directory ${path} (${code}). ${remedy}, or choose another directory with ${flag}.`,
     { cause: error },
   );
@@ -81,7 +81,7 @@ async function describeOwner(path: string, file: string): Promise<string | null>
 
 export function foreignCluster(path: string, known: string, given: string): TrivetError {
   return new TrivetError(
-    "cluster-mismatch",
+    "cannot-start",
     `The data in ${path} belongs to cluster "${known}", not "${given}". To keep the data, use --cluster ${known} and remove any join token for "${given}". To join "${given}", use an empty directory (--data).`,
   );
 }

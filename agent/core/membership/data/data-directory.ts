@@ -85,8 +85,8 @@ export class DataDirectory {
   }
 
   /**
-   * Opens or creates the directory, and begins a new epoch. Rejects with `data-unreadable`, `data-locked`, `identity-unreadable`,
-   * `identity-mismatch` or `node-left`, or with `log-lost` if there is a log but no node record.
+   * Opens or creates the directory, and begins a new epoch. Rejects with `cannot-start` or `data-locked`, or with `log-lost` if there is a
+   * log but no node record.
    */
   static async open(path: string, random: Random, clock: Clock): Promise<DataDirectory> {
     const directory = await openReadable(path);
@@ -149,7 +149,7 @@ export class DataDirectory {
   }
 
   /**
-   * Records the cluster name. Rejects with `cluster-mismatch` if the node belongs to a cluster with a different name, because a new name
+   * Records the cluster name. Rejects with `cannot-start` if the node belongs to a cluster with a different name, because a new name
    * would cut the node off from the other members.
    */
   async bindTo(clusterName: string): Promise<void> {

@@ -15,8 +15,8 @@ export interface Identity {
 
 /**
  * Reads the node's key, or generates one. `owner` is the node ID recorded in the existing data, if any. A corrupt key file can still parse
- * as another key, so the backup copy is used if the key does not match `owner`. Rejects with `identity-unreadable` if neither file holds a
- * key, and with `identity-mismatch` if neither holds the key of `owner`.
+ * as another key, so the backup copy is used if the key does not match `owner`. Rejects with `cannot-start` if neither file holds
+ * the key of `owner`.
  */
 export async function openIdentity(directory: Directory, owner: string | null = null): Promise<Identity> {
   const found = await readWithBackup(directory, IDENTITY_FILE, (pem) => {
@@ -31,11 +31,11 @@ export async function openIdentity(directory: Directory, owner: string | null = 
   return identity;
 }
 
-/** Parses a key file, or throws `identity-unreadable`. `path` is the data directory, and is only used in the error message. */
+/** Parses a key file, or throws `cannot-start`. `path` is the data directory, and is only used in the error message. */
 export function parseIdentity(pem: Buffer, path: string): Identity {
   const unreadable = (cause?: unknown) =>
     new TrivetError(
-      "identity-unreadable",
+      "cannot-start",
       `Neither ${path}/${IDENTITY_FILE} nor its copy contains an Ed25519 private key. Restore the key from a backup, or remove the whole data directory to join as a new node.`,
       { cause },
     );
@@ -55,7 +55,7 @@ function identityOf(privateKey: KeyObject): Identity {
 
 function foreignRecord(path: string): TrivetError {
   return new TrivetError(
-    "identity-mismatch",
+    "cannot-start",
     `In ${path}, identity.key and node.json belong to different nodes. Restore the matching key, or empty the directory to start as a new node.`,
   );
 }

@@ -26,7 +26,7 @@ export interface InstanceLock {
  *
  * macOS has only the second socket. On Windows, the lock is the file `lock`, opened without sharing.
  *
- * Rejects with `data-locked` if another process holds the lock, and with `data-unreadable` if the lock file belongs to another user.
+ * Rejects with `data-locked` if another process holds the lock, and with `cannot-start` if the lock file belongs to another user.
  * Error messages use the program name and the directory flag in `user`. `file` is the name of the socket in the directory.
  */
 export async function lockDirectory(
@@ -68,7 +68,7 @@ async function listenInDirectory(directory: string, path: string): Promise<Serve
   try {
     const short = isLinux ? `/proc/self/fd/${handle.fd}/${basename(path)}` : relative(process.cwd(), path);
     if (Buffer.byteLength(short) > PATH_BYTES_MAX)
-      throw new TrivetError("data-unreadable", `The path ${directory} is too long. Choose a shorter one.`);
+      throw new TrivetError("cannot-start", `The path ${directory} is too long. Choose a shorter one.`);
     const server = await listen(short);
     if (server !== null || !(await isStale(short))) return server;
     await rm(path, { force: true });

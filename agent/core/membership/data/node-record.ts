@@ -71,13 +71,13 @@ const NODE_RECORD = checksummedJson(
   }),
 );
 
-/** Resolves with null if there is no record. Rejects with `data-unreadable` if both the file and its copy are corrupt. */
+/** Resolves with null if there is no record. Rejects with `cannot-start` if both the file and its copy are corrupt. */
 export function readNodeRecord(directory: Directory): Promise<NodeRecord | null> {
   return readWithBackup(directory, RECORD_FILE, (bytes) => {
     const record = NODE_RECORD.tryDecode(bytes);
     if (record !== null) return record;
     throw new TrivetError(
-      "data-unreadable",
+      "cannot-start",
       `${directory.path}/${RECORD_FILE} and its copy are corrupt or from an incompatible version. Restore them from a backup, or start this node with an empty data directory.`,
     );
   });

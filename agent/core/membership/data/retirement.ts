@@ -34,12 +34,12 @@ export async function eraseKeys(dataPath: string): Promise<void> {
   await syncDirectory(dataPath);
 }
 
-/** Rejects with `node-left` if the node is retired. Before that, it finishes an erasure that a power cut may have interrupted. */
+/** Rejects with `cannot-start` if the node is retired. Before that, it finishes an erasure that a power cut may have interrupted. */
 export async function requireActive(dataPath: string): Promise<void> {
   if (!(await readdir(dataPath)).includes(MARKER)) return;
   await eraseKeys(dataPath);
   throw new TrivetError(
-    "node-left",
+    "cannot-start",
     `This box has left its cluster, and has erased its keys. To use it again, flash its card. Or delete ${join(dataPath, MARKER)}, and then give the box a cluster key or a join token.`,
   );
 }

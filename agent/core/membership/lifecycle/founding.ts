@@ -178,10 +178,10 @@ class Founding {
   async #promiseTo(founder: string, body: Uint8Array): Promise<Uint8Array> {
     const named = text.decode(body);
     if (named !== this.#options.memberId)
-      throw new TrivetError("not-this-member", "This node's member id has changed. Try again.");
+      throw new TrivetError("failed", "This node's member id has changed. Try again.");
     if (!(await this.#givePromise(founder))) {
       const message = `This node has already agreed to create a cluster with ${this.#promise.founder}. Try again later.`;
-      throw new TrivetError("promised", message);
+      throw new TrivetError("failed", message);
     }
     return new Uint8Array(0);
   }
@@ -253,11 +253,11 @@ export function handleNewcomerRequests(bus: Pick<Transport, "handle">, cluster: 
       return INVITATION.encode({ clusterId: cluster.id, founders: cluster.founders() });
     if (known.length > 0) {
       throw new TrivetError(
-        "not-this-member",
+        "failed",
         "This node was a member before, but has lost its data. It will rejoin as a new member once the leader accepts it.",
       );
     }
-    throw new TrivetError("not-a-member", "This node has not joined the cluster yet.");
+    throw new TrivetError("failed", "This node has not joined the cluster yet.");
   });
 }
 

@@ -206,8 +206,7 @@ export class MemberReports {
     if (!replica.leadership.leadsIn(report.term)) throw notLeader();
     const { member } = report;
     const isKnown = nodeIdOf(member) === fromNode && membersOf(members).has(member);
-    if (!isKnown)
-      throw new TrivetError("not-a-member", "The reporting node is not a member of this cluster.");
+    if (!isKnown) throw new TrivetError("failed", "The reporting node is not a member of this cluster.");
     this.#followTerm();
     const known = this.#reports.get(member);
     if (known !== undefined && !isNewer(report, known)) {

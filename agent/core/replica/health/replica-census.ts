@@ -61,8 +61,7 @@ export function startCensus({
     transport.handle(HOLDS, async (_from, body) => {
       const { member, position } = HOLDS_REQUEST.decode(body);
       // The request may be addressed to an earlier incarnation of this node.
-      if (member !== memberId)
-        throw new TrivetError("not-this-member", "This node now has a different member ID.");
+      if (member !== memberId) throw new TrivetError("failed", "This node now has a different member ID.");
       return HOLDS_RESPONSE.encode(ownResponse(position));
     }),
   );

@@ -46,7 +46,7 @@ export class MemberChanges {
   /**
    * Changes the membership to `target` on the leader, and resolves once the change is applied locally. New voters should first catch up as
    * learners. After `timeout` or `outcome-unknown`, the change may still take effect. These errors mean that nothing changed: `not-leader`,
-   * `no-quorum`, `change-pending`, `member-retired`, `no-replica`, `invalid-configuration`, `overloaded`, `stopping`.
+   * `no-quorum`, `change-pending`, `member-retired`, `no-replica`, `failed`, `overloaded`, `stopping`.
    */
   async change(target: ConfigurationTarget, timeoutMs: number): Promise<void> {
     const { waiters, applier, consensus, reads, clock } = this.#options;
@@ -125,7 +125,7 @@ export class MemberChanges {
         throw changePending();
       case "invalid-configuration":
         throw new TrivetError(
-          "invalid-configuration",
+          "failed",
           "A cluster needs at least one voter, and no member may be listed twice.",
         );
       case "overloaded":

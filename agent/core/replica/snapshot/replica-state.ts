@@ -101,7 +101,7 @@ export class ReplicaState {
     this.#maybeFinishInstall();
   }
 
-  /** Replaces the databases with the files in `receiver`. Rejects with `snapshot-unfit` or `snapshot-too-old` without changing anything. */
+  /** Replaces the databases with the files in `receiver`. Rejects with `failed`, and changes nothing, if they do not fit. */
   async install(
     receiver: SnapshotReceiver,
     manifest: SnapshotManifest,
@@ -115,14 +115,14 @@ export class ReplicaState {
     try {
       if (!repairsFault())
         throw new TrivetError(
-          "snapshot-unfit",
+          "failed",
           "Snapshot discarded: the replica's state changed during the transfer.",
         );
       // Check the snapshot's index again, because the last applied batch may have overtaken it. Unapplied entries after it are harmless.
       const member = { baseIndex: raft.base.index, appliedIndex: applier.appliedIndex };
       if (position.index < minSnapshotIndex(request, member))
         throw new TrivetError(
-          "snapshot-too-old",
+          "failed",
           `The snapshot at log entry ${position.index} is too old. Waiting for a newer one.`,
         );
       await receiver.install();

@@ -93,7 +93,7 @@ export class SnapshotDownload {
     this.#aborted.abort(reason);
   }
 
-  /** Asks for a snapshot that includes entry `minIndex`. Rejects with `busy` or `snapshot-too-old`, among others. */
+  /** Asks for a snapshot that includes entry `minIndex`. Rejects with `busy` or `failed`, among others. */
   async open(minIndex: number): Promise<OpenedSnapshot> {
     const { clusterId, raft } = this.#options;
     const response = await this.#request(SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId, minIndex }), {
@@ -185,7 +185,7 @@ export class SnapshotDownload {
       // Only the source's store has failed. Change the error code, because the original would stop this node too.
       // mark: replica: the store of a snapshot's source has ended
       const message = `The source node's database stopped during the snapshot transfer: ${error.message}`;
-      throw new TrivetError("source-failed", message, { cause: error });
+      throw new TrivetError("failed", message, { cause: error });
     }
   }
 

@@ -221,10 +221,7 @@ export class SnapshotManager {
     if (!contradicts(opened.manifest, committed)) return opened;
     // Keep this replica, because it may be the only one with the committed entries that the snapshot contradicts.
     if (leader !== null && nodeIdOf(leader) === download.source) onForked();
-    throw new TrivetError(
-      "other-history",
-      "Snapshot rejected: it conflicts with entries committed on this node.",
-    );
+    throw new TrivetError("failed", "Snapshot rejected: it conflicts with entries committed on this node.");
   }
 
   /**

@@ -236,7 +236,7 @@ export class SnapshotServer {
       const usefulIndex = Math.max(minIndex, raft.base.index);
       if (transfer.index >= usefulIndex) return OPEN_RESPONSE.encode({ id: transfer.id, manifest: snapshot });
       throw new TrivetError(
-        "snapshot-too-old",
+        "failed",
         `The source node is at log entry ${transfer.index}, but the snapshot must include entry ${usefulIndex}. Try the leader.`,
       );
     } catch (error) {

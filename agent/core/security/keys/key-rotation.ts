@@ -73,14 +73,14 @@ export class KeyRotation {
   }
 
   /**
-   * Rejects with `key-changing` while a removed node still knows a valid key, because that node could rejoin under a new identity. Can also
+   * Rejects with `failed` while a removed node still knows a valid key, because that node could rejoin under a new identity. Can also
    * reject like `ObjectsService.get`.
    */
   async requireUncompromisedKey(): Promise<void> {
     const { record } = await readKeyRecord(this.#options.objects, "weak");
     if (record === null || !isKeyCompromised(record)) return;
     throw new TrivetError(
-      "key-changing",
+      "failed",
       "The cluster key is being rotated because a node was removed. New nodes can join in a few seconds.",
     );
   }

@@ -20,14 +20,14 @@ const SEED_BYTES = 32;
 
 /**
  * Encrypts `plain` for a raw Ed25519 public key, which adds 48 bytes. The result does not authenticate the sender, so the caller must do that
- * separately. Throws `signing-key-unusable` if the key is not a point on the curve, or has low order, which would let anyone decrypt.
+ * separately. Throws `refused` if the key is not a point on the curve, or has low order, which would let anyone decrypt.
  */
 export function encryptFor(receiver: Uint8Array, purpose: Purpose, plain: Uint8Array): Buffer {
   const publicKey = convertPublicKey(receiver);
   const sealed = publicKey && seal(publicKey, infoOf(purpose), plain);
   if (sealed !== null) return sealed;
   throw new TrivetError(
-    "signing-key-unusable",
+    "refused",
     "Cannot encrypt for the receiver, because its Ed25519 public key is invalid or weak. Replace that key with a new one.",
   );
 }

@@ -56,13 +56,13 @@ export interface StoreSnapshot extends SnapshotManifest {
 export interface SnapshotReceiver {
   /**
    * Writes part of a file. Writes may come in any order and may repeat. `bytes` must not change until the promise resolves. Rejects with
-   * `snapshot-corrupt` for a range outside the file, `snapshot-failed` on a disk error (see `cause`), and `snapshot-gone` after `install`.
+   * `failed` for a range outside the file, `snapshot-failed` on a disk error (see `cause`), and `snapshot-gone` after `install`.
    */
   write(name: SnapshotFileName, offset: number, bytes: Uint8Array): Promise<void>;
   /**
    * Verifies the files, durably replaces the store's databases with them, and reopens the store. `Store.applied` becomes the snapshot's
    * position, which may be lower than before. Queries wait meanwhile. No `apply` may be pending.
-   * After `snapshot-corrupt` or `snapshot-failed`, nothing has changed. `store-failed` is fatal, and the next start finds either the old
+   * After `failed` or `snapshot-failed`, nothing has changed. `store-failed` is fatal, and the next start finds either the old
    * state or the new one.
    */
   install(): Promise<void>;
@@ -113,7 +113,7 @@ export function snapshotNotReady({ index }: LogPosition): TrivetError {
 
 export function snapshotCorrupt(found: string): TrivetError {
   return new TrivetError(
-    "snapshot-corrupt",
+    "failed",
     `The snapshot was not installed: ${found}. Nothing was changed. Fetch it again.`,
   );
 }

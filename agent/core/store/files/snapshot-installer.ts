@@ -142,7 +142,7 @@ class StagedFiles {
     this.#directory = directory;
   }
 
-  /** Creates empty staged files, replacing any earlier ones. Rejects with `snapshot-corrupt` if the manifest is invalid. */
+  /** Creates empty staged files, replacing any earlier ones. Rejects with `failed` if the manifest is invalid. */
   async create({ files }: SnapshotManifest): Promise<void> {
     const hasAll = SNAPSHOT_FILES.every((name) => files.some((file) => file.name === name));
     if (!hasAll || files.length !== SNAPSHOT_FILES.length)
@@ -176,7 +176,7 @@ class StagedFiles {
     }
   }
 
-  /** Syncs the files, reads them back and saves their page checksums. Rejects with `snapshot-corrupt` if they do not match the manifest. */
+  /** Syncs the files, reads them back and saves their page checksums. Rejects with `failed` if they do not match the manifest. */
   async finish(): Promise<void> {
     this.isOpen = false;
     try {

@@ -322,7 +322,7 @@ export function signDocument(content: FleetDocument, keys: readonly KeyObject[])
   return bytes;
 }
 
-/** Verifies and validates a document. Throws `document-untrusted`, or `document-refused` with a list of all faults. */
+/** Verifies and validates a document. Throws `untrusted`, or `document-refused` with a list of all faults. */
 export function openDocument(bytes: Uint8Array, trusted: readonly KeyObject[]): OpenDocument {
   if (bytes.length > DOCUMENT_BYTES_MAX) throw tooLarge(bytes);
   const found = openJson("document", bytes, trusted, refused);

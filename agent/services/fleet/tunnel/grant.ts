@@ -35,7 +35,7 @@ export function signGrant(grant: Grant, grantKey: KeyObject): string {
   return signJson("grant", grant, [grantKey]).toString();
 }
 
-/** Verifies the signature, but not the grant's validity. Throws `grant-untrusted` or `malformed-message`. */
+/** Verifies the signature, but not the grant's validity. Throws `untrusted` or `malformed-message`. */
 export function openGrant(signed: string, grantKey: KeyObject): Grant {
   return open("grant", GRANT, Buffer.from(signed), [grantKey]).content;
 }
@@ -44,7 +44,7 @@ export function signRevocations(revocations: RevocationList, fleetKey: KeyObject
   return signJson("revocations", revocations, [fleetKey]);
 }
 
-/** Returns the list and the id of its signer. Throws `revocations-untrusted` or `malformed-message`. */
+/** Returns the list and the id of its signer. Throws `untrusted` or `malformed-message`. */
 export function openRevocations(signed: Uint8Array, fleetKeys: readonly KeyObject[]) {
   return open("revocations", REVOCATION_LIST, signed, fleetKeys);
 }

@@ -220,7 +220,7 @@ export class ImageShare {
       await callHost("receive-image", Readable.from(chunks, { objectMode: false }));
       await this.#list();
       if (!this.#has(name, digest))
-        throw new TrivetError("bad-image", "the received image does not match the requested digest.");
+        throw new TrivetError("failed", "the received image does not match the requested digest.");
     } catch (error) {
       const pauseMs = Math.min(4 * (this.#backoffs.get(digest)?.pauseMs ?? 1_000), LINGER_MS);
       this.#backoffs.set(digest, { pauseMs, untilMs: clock.nowMs() + pauseMs });

@@ -89,7 +89,7 @@ export function withRanges(roster: Roster, ranges: Ranges): Roster {
 
 /**
  * Returns the roster with the box `wanted` added or updated, or the same object if nothing changes. A box keeps its first name and subnet,
- * since a Node cannot be renamed. `address` is null if the box has no network. Throws `too-many-boxes`.
+ * since a Node cannot be renamed. `address` is null if the box has no network. Throws `failed` if no subnet is left.
  */
 export function withBox(
   roster: Roster,
@@ -200,7 +200,7 @@ function freeSubnet(boxes: readonly BoxPlace[]): number {
   const taken = new Set(boxes.map(({ subnet }) => subnet));
   for (let subnet = 1; subnet <= SUBNET_MAX; subnet++) if (!taken.has(subnet)) return subnet;
   const message = `At most ${SUBNET_MAX} boxes can run Kubernetes. Remove a box, or set \`kubernetes: off\` on this one.`;
-  throw new TrivetError("too-many-boxes", message);
+  throw new TrivetError("failed", message);
 }
 
 /** Turns the agent's name into a unique DNS label. If the name is taken, as happens with cloned boxes, appends part of the node ID. */

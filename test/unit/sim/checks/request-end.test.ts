@@ -23,7 +23,7 @@ t.test("endOfWrite() distinguishes a definite refusal from an unknown outcome", 
 t.test("errors that a client must never see are thrown", (t) => {
   t.throws(() => endOfWrite(new TrivetError("session-stale", "x")), Violation);
   t.throws(() => endOfRead(new TrivetError("malformed-message", "x")), Violation);
-  t.throws(() => endOfChange(new TrivetError("invalid-configuration", "x")), Violation);
+  t.throws(() => endOfChange(new TrivetError("failed", "x")), Violation);
   t.throws(() => endOfRead(new TypeError("x")), TypeError);
   t.end();
 });
