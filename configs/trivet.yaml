@@ -179,10 +179,6 @@
 # [::1]:4001 (port 0 to 65535, where 0 picks a free port), or "off". (TRIVET_MQTT)
 #mqtt: 127.0.0.1:1883
 
-# `on`: if there is a cluster key, the embedded broker requires TLS and accepts only nodes with that
-# key. `off`: the broker accepts plain MQTT. The value must be one of on, off. (TRIVET_MQTT_TLS)
-#mqtt-tls: on
-
 # Address at which devices and programs speak MQTT, over TCP, TLS or WebSocket. They need an access
 # token, except on loopback. The value must be HOST:PORT, such as 127.0.0.1:4001 or [::1]:4001 (port
 # 0 to 65535, where 0 picks a free port), or "off". (TRIVET_DEVICE_MQTT)

@@ -1,5 +1,4 @@
 import type { Bus, BusOptions } from "../../agent/core/bus/bus.ts";
-import { ringOf } from "../../agent/core/bus/encryption/keys.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import {
   cipherOf,
@@ -13,8 +12,8 @@ import {
 import { nodeWithCertificate } from "../harness/bus/node-with-certificate.ts";
 
 /**
- * Measures an append and its response between two nodes in this process, over their brokers, with and without TLS. It also measures the
- * encryption of both messages alone. The rounds alternate, so that other load on the machine affects all variants. The figures are the CPU
+ * Measures an append and its response between two nodes in this process, over their brokers. It also measures the encryption that both
+ * messages need on a site's broker. The rounds alternate, so that other load on the machine affects both figures. The figures are the CPU
  * time of both nodes together.
  *
  * Set `OPENSSL_ia32cap=~0x200000200000000` to disable the CPU's AES instructions, which many small ARM boxes lack.
@@ -80,29 +79,21 @@ function measureEncryption(bytes: number, count: number): number {
 }
 
 const clusterKey = systemRandom.bytes(32);
-const ring = ringOf(clusterKey);
-const pairs = {
-  tcp: await openPair(
-    { nodeId: nodeIdOf("a"), ring, certificate: null },
-    { nodeId: nodeIdOf("b"), ring, certificate: null },
-  ),
-  tls: await openPair(nodeWithCertificate(clusterKey), nodeWithCertificate(clusterKey)),
-};
+const pair = await openPair(nodeWithCertificate(clusterKey), nodeWithCertificate(clusterKey));
 for (const { what, bytes, count } of SIZES) {
-  const rounds: Readonly<Record<"tcp" | "encryption" | "tls", number>>[] = [];
+  const rounds: Readonly<Record<"encryption" | "tls", number>>[] = [];
   for (let round = 0; round < ROUNDS; round++)
     rounds.push({
-      tcp: await pairs.tcp.run(bytes, count),
       encryption: measureEncryption(bytes, count),
-      tls: await pairs.tls.run(bytes, count),
+      tls: await pair.run(bytes, count),
     });
-  const [tcpUs, encryptionUs, tlsUs] = (["tcp", "encryption", "tls"] as const).map((figure) =>
+  const [encryptionUs, tlsUs] = (["encryption", "tls"] as const).map((figure) =>
     median(rounds.map((figures) => figures[figure]))
       .toFixed(0)
       .padStart(5),
   );
   process.stdout.write(
-    `${what.padEnd(28)} ${tcpUs} us over TCP, of which ${encryptionUs} us encryption; ${tlsUs} us over TLS\n`,
+    `${what.padEnd(28)} ${tlsUs} us over TLS; a site's broker would need ${encryptionUs} us of encryption\n`,
   );
 }
-await Promise.all(Object.values(pairs).map((pair) => pair.close()));
+await pair.close();

@@ -4,7 +4,7 @@ import { join } from "node:path";
 import type { Test } from "tap";
 import { AgentProcess, type AgentProcessOptions } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
-import { schemeOf } from "./test-cluster.ts";
+import type { SiteBroker } from "./site-broker.ts";
 
 export interface PlugInOptions {
   readonly args?: readonly string[];
@@ -13,18 +13,21 @@ export interface PlugInOptions {
   readonly program?: AgentProcessOptions["program"];
   /** Which brokers the agents get as peers. */
   readonly known?: "first" | "all";
+  /** If given, the agents meet on this broker, and have none of their own. */
+  readonly site?: SiteBroker;
 }
 
 /** Creates agents that manage the membership automatically, without starting them. */
 export async function plugIn(
   t: Test,
   count: number,
-  { program, known = "first", args = [], ownArgs = {} }: PlugInOptions = {},
+  { program, known = "first", site, args = [], ownArgs = {} }: PlugInOptions = {},
 ): Promise<readonly AgentProcess[]> {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const ports = await freePorts(2 * count);
   const brokers = ports.slice(count, known === "first" ? count + 1 : undefined);
-  const seeds = brokers.flatMap((port) => ["--peer", `${schemeOf(args)}://127.0.0.1:${port}`]);
+  const urls = site ? [site.url] : brokers.map((port) => `mqtts://127.0.0.1:${port}`);
+  const seeds = urls.flatMap((url) => ["--peer", url]);
   const agents = Array.from({ length: count }, (_, nth) => {
     const name = `n${nth + 1}`;
     const [http = 0, mqtt = 0] = [ports[nth], ports[count + nth]];
@@ -32,7 +35,7 @@ export async function plugIn(
       name,
       directory: join(directory, name),
       http,
-      mqtt,
+      mqtt: site ? null : mqtt,
       args: [...seeds, ...args, ...(ownArgs[name] ?? [])],
       ...(program && { program }),
     });

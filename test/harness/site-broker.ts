@@ -31,6 +31,10 @@ export class SiteBroker {
     return address.port;
   }
 
+  get url(): string {
+    return `mqtt://127.0.0.1:${this.port}`;
+  }
+
   async close(): Promise<void> {
     const closed = new Promise((resolve) => this.#server.close(resolve));
     await new Promise<void>((resolve) => this.#aedes.close(() => resolve()));

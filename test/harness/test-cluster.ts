@@ -8,7 +8,7 @@ import { BUNDLE } from "./bundle.ts";
 import { freePorts } from "./free-ports.ts";
 import { until } from "./until.ts";
 
-export const DEFAULT_PORTS = { http: 4001, mqtt: 1883, mqtts: 8883 } as const;
+export const DEFAULT_PORTS = { http: 4001, mqtts: 8883 } as const;
 
 export interface ClusterOptions {
   /** The host of each agent, such as a network namespace. By default, all agents run on loopback. */
@@ -21,11 +21,6 @@ export interface ClusterOptions {
   readonly bundle?: string;
   /** Runs before the agents start. Agent `n1` will keep its data in `directory/n1`. */
   readonly prepare?: (directory: string) => Promise<void>;
-}
-
-/** The URL scheme of the broker of an agent with these arguments. */
-export function schemeOf(args: readonly string[]): "mqtt" | "mqtts" {
-  return args.includes("--mqtt-tls") ? "mqtt" : "mqtts";
 }
 
 /** Real agents, on loopback or on hosts of their own, that found one cluster together. */
@@ -50,19 +45,18 @@ export class TestCluster {
     const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
     await prepare?.(directory);
     const argsOf = typeof args === "function" ? args : () => args;
-    const scheme = schemeOf(argsOf("n1", 0));
     // An agent with a host of its own can use the default ports.
     const ports = places === undefined ? await freePorts(2 * size) : [];
     const nodes = Array.from({ length: size }, (_, nth) => ({
       name: `n${nth + 1}`,
       place: places?.[nth] ?? HERE,
       http: ports[nth] ?? DEFAULT_PORTS.http,
-      mqtt: hasBrokers ? (ports[size + nth] ?? DEFAULT_PORTS[scheme]) : null,
+      mqtt: hasBrokers ? (ports[size + nth] ?? DEFAULT_PORTS.mqtts) : null,
     }));
     const agents = nodes.map((node, nth) => {
       const peers = nodes
         .filter((_, other) => hasBrokers && other !== nth && knows(nth, other))
-        .flatMap(({ place, mqtt }) => ["--peer", `${scheme}://${place.address}:${mqtt}`]);
+        .flatMap(({ place, mqtt }) => ["--peer", `mqtts://${place.address}:${mqtt}`]);
       return new AgentProcess({
         ...node,
         program: [bundle, "agent"],

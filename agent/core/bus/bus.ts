@@ -53,8 +53,8 @@ export interface BusOptions extends Context {
   readonly keepEpoch: (epoch: number) => Promise<void>;
   /** The address of the embedded broker. Port 0 picks a free port, and null disables the broker. */
   readonly listen: ListenAddress | null;
-  /** With a certificate, the embedded broker uses TLS and gives full access only to this cluster's nodes. Otherwise anyone may use it. */
-  readonly certificate?: NodeCertificate | null;
+  /** The embedded broker's TLS certificate. The broker gives full access only to nodes with a certificate from the same cluster key. */
+  readonly certificate: NodeCertificate;
   /** The URLs of brokers on which to meet other nodes: `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
   readonly seeds: readonly string[];
   /** Returns the known node IDs of the cluster. Their presence messages take priority, so that forged ones cannot crowd them out. */

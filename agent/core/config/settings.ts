@@ -348,12 +348,6 @@ export const SETTINGS = {
       isNetworked ? { host: "0.0.0.0", port: 8883 } : { host: "127.0.0.1", port: 1883 },
     doc: "address for the embedded MQTT broker, which carries the traffic between nodes (systemd default with a cluster key: 0.0.0.0:8883)",
   },
-  mqttTls: {
-    name: "mqtt-tls",
-    kind: choice(["on", "off"]),
-    defaultOf: (): "on" | "off" => "on",
-    doc: "`on`: if there is a cluster key, the embedded broker requires TLS and accepts only nodes with that key. `off`: the broker accepts plain MQTT",
-  },
   deviceMqtt: {
     name: "device-mqtt",
     remote: "restart",

@@ -8,8 +8,6 @@ export interface Announcement {
   /** 32 lower-case hexadecimal digits. */
   readonly nodeId: string;
   readonly cluster: string;
-  /** The scheme of the broker's URL; `mqtts` if it uses TLS. */
-  readonly scheme: "mqtt" | "mqtts";
   /** The broker's IP address and port on the network where this is announced. */
   readonly address: string;
   readonly port: number;
@@ -36,7 +34,7 @@ export const QUERY = encode({ type: "query", questions: [{ type: "PTR", name: SE
 
 /** Encodes an announcement as a DNS response. If `hostName` is given, such as `shop-2.local`, it gets an address record too. */
 export function encodeAnnouncement(announcement: Announcement, hostName: string | null = null): Buffer {
-  const { nodeId, cluster, scheme, address, port, isGoodbye } = announcement;
+  const { nodeId, cluster, address, port, isGoodbye } = announcement;
   const instance = `${nodeId}.${SERVICE}`;
   const host = `trivet-${nodeId}.local`;
   // These records are unique to this node, so caches should flush their old entries (RFC 6762 10.2).
@@ -60,7 +58,7 @@ export function encodeAnnouncement(announcement: Announcement, hostName: string 
         ...own,
         type: "TXT",
         name: instance,
-        data: [`protocol=${PROTOCOL}`, `cluster=${cluster}`, `node=${nodeId}`, `scheme=${scheme}`],
+        data: [`protocol=${PROTOCOL}`, `cluster=${cluster}`, `node=${nodeId}`],
       },
       addressOf(host),
     ],
@@ -100,9 +98,8 @@ function parseAnswer(records: readonly Answer[]): Message | null {
   const [nodeId, cluster] = [attributes.get("node"), attributes.get("cluster")];
   if (attributes.get("protocol") !== PROTOCOL || cluster === undefined) return null;
   if (nodeId === undefined || !NODE_ID.test(nodeId) || service.data.port === 0) return null;
-  const scheme = attributes.get("scheme") === "mqtts" ? "mqtts" : "mqtt";
   const { port } = service.data;
-  return { kind: "answer", nodeId, cluster, scheme, address: host.data, port, isGoodbye: pointer.ttl === 0 };
+  return { kind: "answer", nodeId, cluster, address: host.data, port, isGoodbye: pointer.ttl === 0 };
 }
 
 function splitAttribute(attribute: string): readonly [string, string] {

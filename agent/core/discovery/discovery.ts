@@ -116,7 +116,7 @@ export class Discovery {
   }
 }
 
-type ListenAddress = Pick<MdnsOptions, "scheme" | "host" | "port">;
+type ListenAddress = Pick<MdnsOptions, "host" | "port">;
 
 /** Resolves with the listen address of the broker to announce, or null if there is nothing to announce. */
 async function listenAddress({ mode, bus, logger }: DiscoveryOptions): Promise<ListenAddress | null> {
@@ -128,8 +128,8 @@ async function listenAddress({ mode, bus, logger }: DiscoveryOptions): Promise<L
     );
     return null;
   }
-  const { protocol, hostname, port } = new URL(bus.brokerUrl);
+  const { hostname, port } = new URL(bus.brokerUrl);
   // Resolve the name as `listen` did, because `localhost` is 127.0.0.1 on some machines and ::1 on others.
   const { address } = await lookup(withoutBrackets(hostname));
-  return { scheme: protocol === "mqtts:" ? "mqtts" : "mqtt", host: address, port: Number(port) };
+  return { host: address, port: Number(port) };
 }

@@ -3,6 +3,7 @@ import { LRUCache } from "lru-cache";
 import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import { pauseAtMost } from "../../platform/clock.ts";
+import { formatUrl } from "../../platform/listen.ts";
 import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { type Announcement, decodeMessage, encodeAnnouncement, QUERY } from "./announcement.ts";
 import { LinkSockets } from "./link-sockets.ts";
@@ -27,7 +28,7 @@ const CHANGE_RATE = { burst: BROKERS_MAX, intervalMs: 1_000 };
 
 interface FoundBroker {
   readonly nodeId: string;
-  /** `mqtt://HOST:PORT` or `mqtts://HOST:PORT` */
+  /** `mqtts://HOST:PORT`. Anyone can announce a broker, so an announced broker is never used without TLS. */
   readonly url: string;
   readonly heardMs: number;
 }
@@ -35,7 +36,6 @@ interface FoundBroker {
 export interface MdnsOptions extends Context {
   readonly nodeId: string;
   readonly cluster: string;
-  readonly scheme: Announcement["scheme"];
   /** The IP address that this node's broker listens on, which may be a wildcard. */
   readonly host: string;
   readonly port: number;
@@ -136,13 +136,11 @@ export class Mdns {
   }
 
   #receive(bytes: Buffer, link: ServedNetwork): void {
-    const { nodeId, cluster, scheme, scope, clock, onChange } = this.#options;
+    const { nodeId, cluster, scope, clock, onChange } = this.#options;
     if (scope.isClosed) return;
     const message = decodeMessage(bytes, this.#hostName);
     if (message?.kind === "query") this.#answerSoon();
     if (message?.kind !== "answer" || message.cluster !== cluster || message.nodeId === nodeId) return;
-    // Anyone can announce a broker, so an announcement must not make this node give up TLS.
-    if (scheme === "mqtts" && message.scheme !== "mqtts") return;
     if (recordBroker(this.#brokers, message, link, clock.nowMs()) && this.#changes.allows("")) onChange();
   }
 
@@ -160,9 +158,9 @@ export class Mdns {
   }
 
   #announce(isGoodbye: boolean): Promise<void> {
-    const { nodeId, cluster, scheme, port } = this.#options;
+    const { nodeId, cluster, port } = this.#options;
     return this.#sockets.send((link) =>
-      encodeAnnouncement({ nodeId, cluster, scheme, address: link.broker, port, isGoodbye }, this.#hostName),
+      encodeAnnouncement({ nodeId, cluster, address: link.broker, port, isGoodbye }, this.#hostName),
     );
   }
 
@@ -181,7 +179,7 @@ export function newBrokerTable(): BrokerTable {
 /** Adds an announcement heard on `link` to `brokers`. Returns true if the node's URL changed. */
 export function recordBroker(
   brokers: BrokerTable,
-  { nodeId, scheme, address, port, isGoodbye }: Announcement,
+  { nodeId, address, port, isGoodbye }: Announcement,
   link: ServedNetwork,
   heardMs: number,
 ): boolean {
@@ -190,7 +188,7 @@ export function recordBroker(
   const key = `${nodeId} ${link.name}`;
   if (isGoodbye) return brokers.delete(key);
   const known = brokers.get(key);
-  const url = `${scheme}://${address.includes(":") ? `[${address}]` : address}:${port}`;
+  const url = formatUrl("mqtts", address, port);
   brokers.set(key, { nodeId, url, heardMs });
   return known?.url !== url;
 }

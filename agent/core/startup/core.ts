@@ -101,7 +101,7 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
     identity,
     ring: keys.ring,
     members: () => keys.trusted,
-    certificate: settings.mqttTls === "on" ? certificate : null,
+    certificate,
     tls: new TlsClient({ certificate, siteAuthorities }),
     limits: {
       ...limitsForHeartbeats(settings.heartbeatMs),

@@ -1,12 +1,18 @@
+import { generateKeyPairSync, type KeyObject } from "node:crypto";
 import { once } from "node:events";
 import { connect } from "node:net";
+import { connect as connectTls, createSecureContext } from "node:tls";
+import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { certificateOf, identityOf } from "../../harness/bus/bus-fixture.ts";
+import { testScope } from "../../harness/test-scope.ts";
 import { attacksOn } from "./broker-attacks.ts";
 
 /**
- * Attacks the broker on a local port. Arguments: `ATTACK PORT CLUSTER NODE HEADER`. Prints a line when it begins, and reconnects
+ * Attacks the broker on a local port. Arguments: `ATTACK PORT CLUSTER NODE HEADER KEY`. Prints a line when it begins, and reconnects
  * whenever it is disconnected. When its standard input ends, it prints the number of connections and exits.
  */
-const [name = "", port = "", cluster = "", nodeId = "", header = ""] = process.argv.slice(2);
+const [name = "", port = "", cluster = "", nodeId = "", header = "", secret = ""] = process.argv.slice(2);
 /** The attacker's source address. The cluster's nodes connect from 127.0.0.1. */
 const ADDRESS = "127.0.0.66";
 
@@ -14,15 +20,28 @@ const attack = attacksOn({ cluster, nodeId, header: Buffer.from(header, "hex") }
   (each) => each.name === name,
 );
 if (attack === undefined) throw new Error(`There is no attack "${name}"`);
-const { connections, first, again, isDeaf = false } = attack;
+const { connections, first, again, isDeaf = false, isNewNode = false } = attack;
+const stranger = nodeWith(identityOf("e").identity);
 let count = 0;
 
+function nodeWith(identity: KeyObject) {
+  const scope = testScope();
+  const { key, cert } = certificateOf(identity, scope, {
+    cluster,
+    ring: ringOf(Buffer.from(secret, "hex")),
+  }).credentials;
+  void scope.close();
+  return { id: nodeIdOfKey(publicKeyOf(identity)), secureContext: createSecureContext({ key, cert }) };
+}
+
 async function runOne(): Promise<void> {
-  const socket = connect({ host: "127.0.0.1", port: Number(port), localAddress: ADDRESS });
+  const { id, secureContext } = isNewNode ? nodeWith(generateKeyPairSync("ed25519").privateKey) : stranger;
+  const tcp = connect({ host: "127.0.0.1", port: Number(port), localAddress: ADDRESS });
+  const socket = connectTls({ socket: tcp, secureContext, rejectUnauthorized: false });
   const closed = new Promise((resolve) => socket.once("close", resolve));
   socket.on("error", () => undefined);
   count++;
-  socket.write(first());
+  socket.write(first(id));
   // The broker disconnects a client that sends more than a few bytes before CONNACK.
   if (again !== undefined) await Promise.race([once(socket, "data").catch(() => null), closed]);
   if (isDeaf) socket.pause();

@@ -10,8 +10,10 @@ const STRANGER = nodeIdOf("e");
 export interface Attack {
   readonly name: string;
   readonly connections: number;
-  readonly first: () => Buffer;
+  readonly first: (nodeId: string) => Buffer;
   readonly again?: Buffer;
+  /** Each connection has the certificate of a new node, whose ID `first` gets. */
+  readonly isNewNode?: true;
   /** The attacker never reads from the connection. */
   readonly isDeaf?: true;
 }
@@ -94,8 +96,8 @@ export function attacksOn({ cluster, nodeId, header }: Victim): readonly Attack[
     {
       name: "thousands of retained messages",
       connections: 2_000,
-      first: () => {
-        const id = randomBytes(16).toString("hex");
+      isNewNode: true,
+      first: (id) => {
         const connectAs = {
           cmd: "connect",
           clientId: id,

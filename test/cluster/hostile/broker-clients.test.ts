@@ -6,11 +6,18 @@ import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { CHANNEL_ID_BYTES, ENCRYPTED_DATAGRAM } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
-import { inboxTopic } from "../../../agent/core/bus/topics.ts";
+import { CHANNEL_ID_BYTES } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
+import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
+import { inboxTopic, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { memoryOf } from "../../bench/process-memory.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { nodeIdOf, rawClient } from "../../harness/bus/bus-fixture.ts";
+import {
+  cipherOf,
+  encrypted,
+  nodeIdOf,
+  presenceMessageOf,
+  rawClient,
+} from "../../harness/bus/bus-fixture.ts";
 import { createKept, startWriters, stopWriters } from "../../harness/clients/kept-rows.ts";
 import { parameter } from "../../harness/parameter.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
@@ -30,31 +37,34 @@ const WRITES = 10;
  */
 const GROWTH_MIB_MAX = 192;
 
-/** The header of a datagram that another node sends to this one. Any client that can connect can read it. */
+const SECRET = randomBytes(32);
+/** The attackers have the cluster key, as a compromised box does. Without it, a client would only be a guest. */
+const MEMBER = { cluster: CLUSTER, ring: ringOf(SECRET) };
+
+/** Announces another node to the agent, and returns the header with which that node's datagrams to the agent begin. */
 async function headerOf(agent: AgentProcess): Promise<Buffer> {
   const { node } = await agent.status();
-  const { client } = await rawClient(node.broker ?? "", { clientId: `${node.id}-x` });
-  const datagram = new Promise<Buffer>((resolve) =>
-    client.on("message", (_topic, payload) => {
-      if (payload[0] === ENCRYPTED_DATAGRAM) resolve(payload);
-    }),
+  const cipher = cipherOf("c", MEMBER);
+  const { client } = await rawClient(node.broker ?? "", { clientId: nodeIdOf("c") }, MEMBER);
+  const presence = new Promise<Buffer>((resolve) =>
+    client.once("message", (_topic, payload) => resolve(payload)),
   );
-  await client.subscribeAsync(inboxTopic(CLUSTER, node.id));
-  const header = (await datagram).subarray(0, 1 + CHANNEL_ID_BYTES);
+  await client.subscribeAsync(presenceTopic(CLUSTER, node.id));
+  cipher.decryptPresence(node.id, await presence);
+  const own = cipher.encryptPresence(presenceMessageOf("c"));
+  await client.publishAsync(presenceTopic(CLUSTER, nodeIdOf("c")), own, { qos: 1, retain: true });
   client.end(true);
-  return header;
+  return encrypted(cipher, node.id, "").subarray(0, 1 + CHANNEL_ID_BYTES);
 }
 
 t.test("an agent whose broker is attacked", async (t) => {
   const key = join(t.testdir(), "key");
-  await writeFile(key, randomBytes(32).toString("hex"), { mode: 0o600 });
+  await writeFile(key, SECRET.toString("hex"), { mode: 0o600 });
   const cluster = await TestCluster.start(3, [
     "--cluster",
     CLUSTER,
     "--key",
     key,
-    // The attackers have no certificate, and must get past the TLS handshake.
-    ...["--mqtt-tls", "off"],
     "--election-timeout-ms",
     "3000",
   ]);
@@ -66,10 +76,14 @@ t.test("an agent whose broker is attacked", async (t) => {
   const writers = startWriters(cluster.agents);
   t.teardown(() => stopWriters(writers));
   const header = await headerOf(leader);
-  const bystander = await rawClient(node.broker ?? "", {
-    clientId: `${nodeIdOf("b")}-bystander`,
-    keepalive: 60,
-  });
+  const bystander = await rawClient(
+    node.broker ?? "",
+    {
+      clientId: `${nodeIdOf("b")}-bystander`,
+      keepalive: 60,
+    },
+    MEMBER,
+  );
   t.teardown(() => bystander.client.end(true));
   const own = inboxTopic(CLUSTER, nodeIdOf("b"));
   await bystander.client.subscribeAsync(own);
@@ -87,7 +101,7 @@ t.test("an agent whose broker is attacked", async (t) => {
     await t.test(name, async (t) => {
       const echoesMs: number[] = [];
       let peakMib = 0;
-      const args = [name, String(port), CLUSTER, node.id, header.toString("hex")];
+      const args = [name, String(port), CLUSTER, node.id, header.toString("hex"), SECRET.toString("hex")];
       const attacker = spawn(process.execPath, [ATTACKER, ...args], { stdio: ["pipe", "pipe", "inherit"] });
       t.teardown(() => attacker.kill());
       // A busy machine starts the attacker late, and neither that time nor its writes may count.

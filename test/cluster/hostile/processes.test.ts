@@ -126,26 +126,23 @@ t.test("a stranger announces brokers", { skip: await withoutMulticast() }, async
   const agent = await startAgent(t, t.testdir(), ["--cluster", cluster, "--discovery", "mdns"]);
   const socket = await openLoopback();
   t.teardown(() => void socket.close());
-  const announce = (digit: string, scheme: "mqtt" | "mqtts", port: number): void =>
+  const announce = (digit: string, port: number): void =>
     say(
       socket,
       encodeAnnouncement({
         nodeId: digit.repeat(32),
         cluster,
-        scheme,
         address: "127.0.0.1",
         port,
         isGoodbye: false,
       }),
     );
-  const [plain, secure] = [await serve(t, [TWO_BYTES]), await serve(t, [TWO_BYTES])];
-  await livesUntil(agent, "the agent has tried the broker with TLS twice", () => {
-    announce("1", "mqtt", plain.port);
-    announce("2", "mqtts", secure.port);
-    return secure.isSurvived;
+  const broker = await serve(t, [TWO_BYTES]);
+  await livesUntil(agent, "the agent has tried the broker twice", () => {
+    announce("2", broker.port);
+    return broker.isSurvived;
   });
   await assertWrites(t, agent);
-  t.equal(plain.visits, 0, "an agent with TLS ignores a plain broker");
 
   let connections = 0;
   const count = () =>
@@ -159,7 +156,7 @@ t.test("a stranger announces brokers", { skip: await withoutMulticast() }, async
   const ports = [await count(), await count()];
   for (let round = 0; round < 200; round++)
     for (const port of ports) {
-      announce("3", "mqtts", port);
+      announce("3", port);
       await delay(5);
     }
   t.ok(connections < 100, `400 changes of an address cause only ${connections} connections`);

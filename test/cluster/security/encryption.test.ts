@@ -8,6 +8,7 @@ import { AgentProcess } from "../../harness/agent-process.ts";
 import { rawClient } from "../../harness/bus/bus-fixture.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { problemsIn } from "../../harness/problems.ts";
+import { SiteBroker } from "../../harness/site-broker.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 
 const CLUSTER = "sealed";
@@ -17,10 +18,10 @@ interface Recorded {
   readonly payload: Buffer;
 }
 
-/** Connects to the agent's broker and records everything that it can read: all presence, and the datagrams for the agent. */
-async function recorderAt(agent: AgentProcess) {
+/** Connects to the broker and records everything that it can read: all presence, and the datagrams for the agent. */
+async function recorderAt(site: SiteBroker, agent: AgentProcess) {
   const { node } = await agent.status();
-  const { client } = await rawClient(node.broker ?? "", { clientId: `${node.id}-recorder` });
+  const { client } = await rawClient(site.url, { clientId: `${node.id}-recorder` });
   const records: Recorded[] = [];
   client.on("message", (topic, payload) => records.push({ topic, payload }));
   const inbox = inboxTopic(CLUSTER, node.id);
@@ -40,20 +41,28 @@ t.test("a cluster with a key", async (t) => {
   for (const path of [key, otherKey]) await writeFile(path, randomBytes(32).toString("hex"), { mode: 0o600 });
   // A brief CPU spike must not be mistaken for a successful attack on the leader.
   const longTimeout = ["--election-timeout-ms", "3000"];
-  // With TLS, a broker only accepts members. Turn it off to test what an attacker who runs or compromises a broker can do.
-  const plain = ["--mqtt-tls", "off"];
-  const cluster = await TestCluster.start(3, ["--cluster", CLUSTER, "--key", key, ...plain, ...longTimeout]);
-  t.teardown(() => cluster.end());
+  // An agent's broker accepts only members. A site's broker shows what an attacker who runs or compromises a broker can do.
+  const site = await SiteBroker.open();
+  const onSite = ["--peer", site.url];
+  const cluster = await TestCluster.start(
+    3,
+    ["--cluster", CLUSTER, "--key", key, ...onSite, ...longTimeout],
+    { hasBrokers: false },
+  );
+  t.teardown(async () => {
+    await cluster.end();
+    await site.close();
+  });
   const leader = await cluster.untilLed();
   const [follower] = cluster.agents.filter((agent) => agent !== leader);
   if (follower === undefined) throw new Error("there is no follower");
-  const recorders = await Promise.all(cluster.agents.map(recorderAt));
+  const recorders = await Promise.all(cluster.agents.map((agent) => recorderAt(site, agent)));
   t.teardown(() => recorders.map(({ client }) => client.end(true)));
   const recorded = (): readonly Recorded[] => recorders.flatMap(({ records }) => records);
   const states = async () =>
     (await cluster.untilEqual()).map(({ raft }) => [raft.term, raft.leader?.nodeId, raft.appliedIndex]);
 
-  await t.test("serves requests, and its brokers see no plaintext", async (t) => {
+  await t.test("serves requests, and its broker sees no plaintext", async (t) => {
     const secret = `secret ${randomBytes(16).toString("hex")}`;
     t.equal((await follower.execute(["CREATE TABLE t (x TEXT)"])).status, 200);
     t.match(await follower.execute([["INSERT INTO t VALUES (?)", secret]]), { status: 200 });
@@ -89,11 +98,10 @@ t.test("a cluster with a key", async (t) => {
 
   await t.test("rejects a node with a different key", async (t) => {
     const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
-    const urls = statuses.flatMap(({ node }) => ["--peer", node.broker ?? ""]);
     const [http = 0, mqtt = 0] = await freePorts(2);
     const stranger = new AgentProcess({
       ...{ name: "stranger", directory: join(cluster.directory, "stranger"), http, mqtt },
-      args: ["--cluster", CLUSTER, "--key", otherKey, ...urls],
+      args: ["--cluster", CLUSTER, "--key", otherKey, ...onSite],
     });
     t.teardown(() => stranger.kill());
     stranger.start();
@@ -117,7 +125,7 @@ t.test("a cluster with a key", async (t) => {
     await follower.kill();
     follower.start();
     await cluster.untilLed();
-    const { client, inbox } = await recorderAt(follower);
+    const { client, inbox } = await recorderAt(site, follower);
     const before = await states();
     for (const { payload } of past) await client.publishAsync(inbox, payload);
     client.end(true);

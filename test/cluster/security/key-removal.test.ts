@@ -14,15 +14,17 @@ import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile, untilOneKey } from "../../harness/key-cluster.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { problemsIn } from "../../harness/problems.ts";
+import { SiteBroker } from "../../harness/site-broker.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const CLUSTER = "removing";
 
 t.test("an attacker with all the data of a node that was removed as stolen", async (t) => {
   const key = await newKeyFile(t.testdir());
-  // With TLS, a broker only accepts members. Turn it off to test what an attacker who runs or compromises a broker can do.
-  const plain = ["--mqtt-tls", "off"];
-  const agents = await plugIn(t, 3, { args: ["--cluster", CLUSTER, "--key", key, ...plain] });
+  // An agent's broker accepts only members. A site's broker shows what an attacker who runs or compromises a broker can do.
+  const site = await SiteBroker.open();
+  t.teardown(() => site.close());
+  const agents = await plugIn(t, 3, { site, args: ["--cluster", CLUSTER, "--key", key] });
   const [first, second, third] = agents;
   if (!first || !second || !third) throw new Error("three agents");
   const loot = join(t.testdirName, "loot");
@@ -31,7 +33,7 @@ t.test("an attacker with all the data of a node that was removed as stolen", asy
   const before = await untilOneKey(agents, 1);
   const { node: removed } = await third.status();
   const { node } = await first.status();
-  const { client } = await rawClient(node.broker ?? "", { clientId: `${node.id}-recorder` });
+  const { client } = await rawClient(site.url, { clientId: `${node.id}-recorder` });
   t.teardown(() => client.end(true));
   const records: { readonly topic: string; readonly payload: Buffer }[] = [];
   client.on("message", (topic, payload) => records.push({ topic, payload }));
@@ -71,7 +73,7 @@ t.test("an attacker with all the data of a node that was removed as stolen", asy
     const gone = records.splice(0).length;
     t.ok(gone > 0);
     t.match(await second.execute(["CREATE TABLE t (x)"]), { status: 200 });
-    const { client: late } = await rawClient(node.broker ?? "", { clientId: "late" });
+    const { client: late } = await rawClient(site.url, { clientId: "late" });
     late.on("message", (topic, payload) => records.push({ topic, payload }));
     await late.subscribeAsync(presenceFilter(CLUSTER));
     await until("both nodes are recorded", DEADLINE_MS, async () => {
@@ -85,7 +87,7 @@ t.test("an attacker with all the data of a node that was removed as stolen", asy
   await t.test("cannot forge messages", async (t) => {
     const statusOf = async () => (await first.status()).raft;
     const { term, leader } = await statusOf();
-    const { client: forger } = await rawClient(node.broker ?? "", { clientId: `${removed.id}-forger` });
+    const { client: forger } = await rawClient(site.url, { clientId: `${removed.id}-forger` });
     const message = {
       epoch: 2 ** 50,
       revision: 1,
@@ -104,9 +106,9 @@ t.test("an attacker with all the data of a node that was removed as stolen", asy
   });
 
   await t.test("cannot rejoin", async (t) => {
-    const [http = 0, mqtt = 0] = await freePorts(2);
-    const args = [...plain, "--cluster", CLUSTER, "--key", key, "--peer", node.broker ?? ""];
-    const thief = new AgentProcess({ name: "thief", directory: loot, http, mqtt, args });
+    const [http = 0] = await freePorts(1);
+    const args = ["--cluster", CLUSTER, "--key", key, "--peer", site.url];
+    const thief = new AgentProcess({ name: "thief", directory: loot, http, mqtt: null, args });
     thief.start();
     t.teardown(() => (thief.isRunning ? thief.kill() : null));
     await thief.untilStatus("it notices that it is being ignored", ({ cluster }) =>

@@ -1,5 +1,5 @@
 import { type ChildProcess, spawn } from "node:child_process";
-import { createPrivateKey } from "node:crypto";
+import { createPrivateKey, type KeyObject, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { connect, createServer, type Server, type Socket } from "node:net";
 import { join } from "node:path";
@@ -17,6 +17,7 @@ import type { PeerEvent } from "../../../agent/core/bus/mesh/peer-table.ts";
 import type { PresenceBody, PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
+import type { Scope } from "../../../agent/platform/async/scope.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
@@ -101,19 +102,15 @@ export function encodePlain(
 
 export type TestBus = Bus & { close(): Promise<void> };
 
-export type TestBusOptions = Omit<BusOptions, "scope" | "ring" | "tls"> &
-  Partial<BusOptions> & {
-    /** Like the `mqtt-tls` setting. True by default. */
-    readonly hasTls?: boolean;
-  };
+export type TestBusOptions = Omit<BusOptions, "scope" | "ring" | "tls" | "certificate"> & Partial<BusOptions>;
 
 /** Opens a bus in a scope of its own, which `close` ends. */
 export async function openTestBus(options: TestBusOptions): Promise<TestBus> {
-  const { identity: privateKey, cluster, ring = RING, hasTls = true } = options;
+  const { identity, cluster, ring = RING } = options;
   const scope = testScope(options.clock);
-  const certificate = new NodeCertificate({ privateKey, cluster, ring, scope, lifeMs: LIFE_MS });
+  const certificate = certificateOf(identity, scope, { cluster, ring });
   const tls = new TlsClient({ certificate, siteAuthorities: null });
-  const bus = await Bus.open({ ring, tls, certificate: hasTls ? certificate : null, ...options, scope });
+  const bus = await Bus.open({ ring, tls, certificate, ...options, scope });
   return Object.assign(bus, { close: () => scope.close() });
 }
 
@@ -135,13 +132,13 @@ export async function openBus(digit: string, options: Partial<TestBusOptions> = 
   return bus;
 }
 
-/** Like `openBus`, but with the given cluster key and without TLS, so that anyone can use the broker. */
+/** Like `openBus`, but with the given cluster key. */
 export function openBusWithKey(
   digit: string,
   clusterKey: Uint8Array,
   options: Partial<TestBusOptions> = {},
 ): Promise<TestBus> {
-  return openBus(digit, { ring: ringOf(clusterKey), hasTls: false, ...options });
+  return openBus(digit, { ring: ringOf(clusterKey), ...options });
 }
 
 /** The broker's URL of a bus that has one. */
@@ -190,32 +187,49 @@ export interface RawClient {
   readonly ended: Promise<void>;
 }
 
+/** The cluster to which a client proves that it belongs. The default is that of `openBus`. */
+export type Membership = Partial<Pick<BusOptions, "cluster" | "ring">>;
+
+/** A certificate for the node that has this identity key. It is renewed until `scope` closes. */
+export function certificateOf(
+  privateKey: KeyObject,
+  scope: Scope,
+  { cluster = CLUSTER, ring = RING }: Membership = {},
+): NodeCertificate {
+  return new NodeCertificate({ privateKey, cluster, ring, scope, lifeMs: LIFE_MS });
+}
+
 /** Connects with the certificate of the node `digit`. */
-function connectAs(digit: string, address: { host: string; port: number }): Socket {
+export function connectAs(
+  digit: string,
+  address: { host: string; port: number },
+  membership?: Membership,
+): Socket {
   const scope = testScope();
-  const certificate = new NodeCertificate({
-    privateKey: identityOf(digit).identity,
-    cluster: CLUSTER,
-    ring: RING,
-    scope,
-    lifeMs: LIFE_MS,
-  });
+  const certificate = certificateOf(identityOf(digit).identity, scope, membership);
   return new TlsClient({ certificate, siteAuthorities: null })
     .connect(address)
     .once("close", () => void scope.close());
 }
 
 /** An MQTT client, for messages that a Bus would never send. Over TLS, it acts as the node with whose ID its client ID begins. */
-export async function rawClient(url: string, options: IClientOptions = {}): Promise<RawClient> {
+export async function rawClient(
+  url: string,
+  options: IClientOptions = {},
+  membership?: Membership,
+): Promise<RawClient> {
   const { protocol, hostname, port } = new URL(url);
+  const { clientId = `${nodeIdOf("f")}-${randomUUID()}` } = options;
   const address = { host: hostname, port: Number(port), noDelay: true };
-  const socket = protocol === "mqtts:" ? connectAs(options.clientId?.[0] ?? "", address) : connect(address);
+  const socket =
+    protocol === "mqtts:" ? connectAs(clientId.charAt(0), address, membership) : connect(address);
   const client = new MqttClient(() => socket, {
     protocolVersion: 4,
     clean: true,
     reconnectPeriod: 0,
     timerVariant: "native",
     ...options,
+    clientId,
   });
   client.on("error", () => undefined);
   const ended = new Promise<void>((resolve) => client.once("close", () => resolve()));

@@ -1,6 +1,6 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { connect, type Socket } from "node:net";
+import type { Socket } from "node:net";
 import { join } from "node:path";
 import { generate } from "mqtt-packet";
 import t from "tap";
@@ -13,8 +13,18 @@ import {
   presenceTopic,
 } from "../../../agent/core/bus/topics.ts";
 import { nextTurn, systemClock } from "../../../agent/platform/clock.ts";
-import { CLUSTER, eventually, nodeIdOf, quietLogger, rawClient } from "../../harness/bus/bus-fixture.ts";
+import {
+  CLUSTER,
+  certificateOf,
+  connectAs,
+  eventually,
+  identityOf,
+  nodeIdOf,
+  quietLogger,
+  rawClient,
+} from "../../harness/bus/bus-fixture.ts";
 import { MqttPackets } from "../../harness/mqtt-packets.ts";
+import { testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 
 interface Teardown {
@@ -26,28 +36,39 @@ const D = nodeIdOf("d");
 const E = nodeIdOf("e");
 
 async function openBroker(t: Teardown, limits: Partial<BusLimits> = {}): Promise<EmbeddedBroker> {
+  const scope = testScope();
   const broker = await EmbeddedBroker.open({
     nodeId: nodeIdOf("a"),
+    certificate: certificateOf(identityOf("a").identity, scope),
     listen: { host: "127.0.0.1", port: 0 },
     limits: { ...DEFAULT_BUS_LIMITS, ...limits },
     clock: systemClock,
     logger: quietLogger,
   });
-  t.teardown(() => broker.close());
+  scope.defer(() => broker.close());
+  t.teardown(() => scope.close());
   return broker;
 }
 
-async function rawSocket(broker: EmbeddedBroker): Promise<Socket> {
+function connectTo(broker: EmbeddedBroker): Socket {
   const { hostname, port } = new URL(broker.url);
-  const socket = connect({ host: hostname, port: Number(port) });
-  socket.on("error", () => undefined);
-  await once(socket, "connect");
+  return connectAs("f", { host: hostname, port: Number(port) }).on("error", () => undefined);
+}
+
+async function rawSocket(broker: EmbeddedBroker): Promise<Socket> {
+  const socket = connectTo(broker);
+  await once(socket, "secureConnect");
   return socket;
 }
 
-/** CONNECT, MQTT 3.1.1, clean session, client id "x". */
 function connectPacket(keepaliveS: number): Buffer {
-  return Buffer.from([0x10, 13, 0, 4, ...Buffer.from("MQTT"), 4, 2, 0, keepaliveS, 0, 1, 0x78]);
+  return generate({
+    cmd: "connect",
+    protocolVersion: 4,
+    clean: true,
+    clientId: nodeIdOf("f"),
+    keepalive: keepaliveS,
+  });
 }
 
 t.test("a client that never reads", async (t) => {
@@ -227,7 +248,7 @@ t.test("a forbidden action closes only that client's connection", async (t) => {
   });
 
   await t.test("a persistent session", async (t) => {
-    const { client, ended } = await rawClient(broker.url, { clean: false, clientId: "keep" });
+    const { client, ended } = await rawClient(broker.url, { clean: false, clientId: `${D}-keep` });
     await ended;
     t.equal(client.connected, false);
   });
@@ -270,8 +291,7 @@ t.test("a forbidden action closes only that client's connection", async (t) => {
 t.test("connections above the limit are closed", async (t) => {
   const broker = await openBroker(t, { brokerConnectionsMax: 2 });
   const sockets = [await rawSocket(broker), await rawSocket(broker)];
-  const third = await rawSocket(broker);
-  await once(third, "close");
+  await new Promise((resolve) => connectTo(broker).once("close", resolve));
   for (const socket of sockets) socket.destroy();
 });
 

@@ -25,7 +25,6 @@ async function startMdns(digit: string, over: Partial<MdnsOptions> = {}) {
     scope,
     nodeId: nodeIdOf(digit),
     cluster,
-    scheme: "mqtt",
     host: "127.0.0.1",
     port: Number.parseInt(digit, 16),
     interfaces: networkInterfaces,
@@ -63,13 +62,13 @@ t.test("Discovery stops trying the announced broker of a node that was removed",
     ...testContext(scopeFor(t)),
     ...{ mode: "mdns", nodeId: nodeIdOf("b"), cluster, directory: new MemoryDirectory() },
     bus: {
-      brokerUrl: "mqtt://127.0.0.1:11",
+      brokerUrl: "mqtts://127.0.0.1:11",
       peers: () => new Map(),
       setFoundSeeds: (urls) => (tried = urls),
     },
   });
   discovery.setMembers(new Set([nodeIdOf("a"), nodeIdOf("b")]));
-  await until("its broker is tried", DEADLINE_MS, async () => tried.includes("mqtt://127.0.0.1:10") || null);
+  await until("its broker is tried", DEADLINE_MS, async () => tried.includes("mqtts://127.0.0.1:10") || null);
   discovery.setMembers(new Set([nodeIdOf("b")]));
   t.strictSame(tried, []);
 });
@@ -121,7 +120,7 @@ t.test("queries and responses do not flood the network", { skip }, async (t) => 
   await t.test(
     "malformed announcements, and those that point outside this machine, are ignored",
     async (t) => {
-      const to = { nodeId: nodeIdOf("6"), cluster, scheme: "mqtt", port: 6, isGoodbye: false } as const;
+      const to = { nodeId: nodeIdOf("6"), cluster, port: 6, isGoodbye: false } as const;
       say(listener, encodeAnnouncement({ ...to, address: "10.0.0.1" }));
       say(listener, encodeAnnouncement({ ...to, address: "127.0.0.1" }).subarray(0, 60));
       say(listener, encodeAnnouncement({ ...to, address: "127.0.0.1", nodeId: nodeIdOf("7"), port: 7 }));

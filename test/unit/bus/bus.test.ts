@@ -23,6 +23,7 @@ import {
   rawClient,
   urlOf,
 } from "../../harness/bus/bus-fixture.ts";
+import { SiteBroker } from "../../harness/site-broker.ts";
 import { reportTime } from "../../harness/time-goal.ts";
 
 const text = (body: Uint8Array) => Buffer.from(body).toString();
@@ -422,20 +423,16 @@ t.test("routes and brokers", async (t) => {
 t.test(
   "setFoundSeeds() connects to other nodes, and the next call drops the seeds that failed",
   async (t) => {
-    const [a, b, foreign] = await Promise.all([
-      openBus("a"),
-      openBus("b"),
-      openBus("c", { cluster: "other", hasTls: false }),
-    ]);
+    const [a, b, foreign] = await Promise.all([openBus("a"), openBus("b"), SiteBroker.open()]);
     const cable = await Cable.to(urlOf(a));
     t.teardown(async () => {
       cable.cut();
       await Promise.all([a.close(), b.close(), foreign.close()]);
     });
     const isUp = (url: string) => b.links().some((link) => link.url === url && link.up);
-    b.setFoundSeeds([urlOf(foreign), "mqtt://127.0.0.1:1", cable.url]);
+    b.setFoundSeeds([foreign.url, "mqtt://127.0.0.1:1", cable.url]);
     await meshed(a, b);
-    await eventually("the foreign broker takes us", () => isUp(urlOf(foreign)));
+    await eventually("the foreign broker takes us", () => isUp(foreign.url));
     t.equal(b.peers().size, 1);
 
     const events: string[] = [];

@@ -28,12 +28,14 @@ import {
   urlOf,
 } from "../../harness/bus/bus-fixture.ts";
 import { fc } from "../../harness/fast-check.ts";
+import { SiteBroker } from "../../harness/site-broker.ts";
 import { testRandom } from "../../harness/test-random.ts";
 import { reportTime } from "../../harness/time-goal.ts";
 
 const [A, B, C] = ["a", "b", "c"].map((digit) => identityOf(digit).nodeId) as [string, string, string];
 const KEY = Buffer.alloc(32, 7);
 const OTHER_KEY = Buffer.alloc(32, 8);
+const MEMBER = { ring: ringOf(KEY) };
 const BOTH = { keys: [...ringOf(KEY).keys, { number: 2, secret: OTHER_KEY }], revoked: [] };
 
 /** The cipher of the node whose ID begins with `digit`. */
@@ -342,8 +344,8 @@ t.test("ClusterCipher with several cluster keys", async (t) => {
 });
 
 /** Records everything that a client of the broker can read: all presence, and the datagrams for `nodeId`. */
-async function record(bus: Bus, nodeId: string) {
-  const { client } = await rawClient(urlOf(bus), { clientId: `${nodeId}-recorder` });
+async function record(url: string, nodeId: string) {
+  const { client } = await rawClient(url, { clientId: `${nodeId}-recorder` }, MEMBER);
   const records: { readonly topic: string; readonly payload: Buffer }[] = [];
   client.on("message", (topic, payload) => records.push({ topic, payload }));
   await client.subscribeAsync([presenceFilter(CLUSTER), inboxTopic(CLUSTER, nodeId)]);
@@ -353,15 +355,21 @@ async function record(bus: Bus, nodeId: string) {
 t.test("nodes with one cluster key", async (t) => {
   const lines: string[] = [];
   const logger = { log: (_level: string, message: string) => lines.push(message) };
-  const a = await openBusWithKey("a", KEY, { logger });
+  // Anyone may read and write on a site's broker, so only the encryption protects the nodes there.
+  const site = await SiteBroker.open();
+  const onSite = { listen: null, seeds: [site.url] };
+  const a = await openBusWithKey("a", KEY, { ...onSite, logger });
   const limits = { presenceSlowIntervalMs: 200 };
-  const b = await openBusWithKey("b", KEY, { seeds: [urlOf(a)], limits });
+  const b = await openBusWithKey("b", KEY, { ...onSite, limits });
   const heard: string[] = [];
   a.onDatagram("x", (from, body) => heard.push(`${from[0]} ${Buffer.from(body)}`));
   a.handle("echo", (_from, body) => body);
-  t.teardown(() => Promise.all([a.close(), b.close()]));
+  t.teardown(async () => {
+    await Promise.all([a.close(), b.close()]);
+    await site.close();
+  });
   await meshed(a, b);
-  const { client, records } = await record(a, A);
+  const { client, records } = await record(site.url, A);
   const sent = () => records.filter(({ topic }) => topic === inboxTopic(CLUSTER, A));
 
   await t.test("exchange datagrams and requests, with and without fragmentation", async (t) => {
@@ -391,15 +399,15 @@ t.test("nodes with one cluster key", async (t) => {
 
     const next = await openBusWithKey("c", KEY);
     t.teardown(() => next.close());
-    const replayer = await rawClient(urlOf(next), { clientId: `${A}-replayer` });
+    const replayer = await rawClient(urlOf(next), { clientId: `${A}-replayer` }, MEMBER);
     for (const { payload } of recorded) replayer.client.publish(inboxTopic(CLUSTER, C), payload);
     await eventually("all is dropped", () => next.counters().droppedMisdirected >= recorded.length);
     replayer.client.end(true);
   });
 
   await t.test("ignore nodes with a different key, and log it", async (t) => {
-    const stranger = await openBusWithKey("d", OTHER_KEY, { seeds: [urlOf(a)] });
-    const another = await openBus("e", { seeds: [urlOf(a)] });
+    const stranger = await openBusWithKey("d", OTHER_KEY, onSite);
+    const another = await openBus("e", onSite);
     t.teardown(() => Promise.all([stranger.close(), another.close()]));
     const strangersOf = (bus: Bus) => bus.keyMismatches().map((nodeId) => nodeId[0]);
     await eventually("a knows of both", () => strangersOf(a).length === 2);
@@ -418,7 +426,7 @@ t.test("nodes with one cluster key", async (t) => {
   });
 
   await t.test("are not hidden by a message that a client retains in their name", async (t) => {
-    const { client } = await rawClient(urlOf(a), { clientId: `${B}-forger` });
+    const { client } = await rawClient(site.url, { clientId: `${B}-forger` });
     let message: Buffer = Buffer.alloc(0);
     client.on("message", (_topic, payload) => {
       message = payload;
@@ -439,7 +447,7 @@ t.test("a node's presence, replayed by a client of a broker", async (t) => {
   const b = await openBusWithKey("b", KEY);
   const cable = await Cable.to(urlOf(b));
   b.announce(presenceOf("b", cable.url));
-  const { client, records } = await record(b, A);
+  const { client, records } = await record(urlOf(b), A);
   const messages = (first: number) =>
     records.filter(({ topic, payload }) => topic === presenceTopic(CLUSTER, A) && payload[0] === first);
   const limits = { keepaliveS: 1 };

@@ -8,7 +8,7 @@ import {
   eventually,
   identityOf,
   nextPeerEvent,
-  openBusWithKey,
+  openBus,
   presenceOf,
   rawClient,
   urlOf,
@@ -16,7 +16,6 @@ import {
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
 
-const KEY = Buffer.alloc(32, 1);
 const FLOOD = 6_000;
 
 t.test("PresenceQueue", async (t) => {
@@ -64,8 +63,8 @@ t.test("PresenceQueue", async (t) => {
 });
 
 t.test("a flood of forged presence is not verified message by message", async (t) => {
-  const b = await openBusWithKey("b", KEY);
-  const a = await openBusWithKey("a", KEY, { listen: null, seeds: [urlOf(b)] });
+  const b = await openBus("b");
+  const a = await openBus("a", { listen: null, seeds: [urlOf(b)] });
   const { identity, nodeId } = identityOf("a");
   const { client } = await rawClient(urlOf(b), { clientId: `${nodeId}-x` });
   t.teardown(async () => {

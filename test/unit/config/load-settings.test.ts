@@ -70,7 +70,6 @@ t.test("loadSettings() has a default for everything", async (t) => {
     httpsCert: null,
     httpsKey: null,
     mqtt: { host: "127.0.0.1", port: 1883 },
-    mqttTls: "on",
     deviceMqtt: null,
     devicePacketBytes: 1_048_576,
     deviceConnections: 2_000,

@@ -16,7 +16,6 @@ import { ManualClock } from "../../harness/manual-clock.ts";
 const announced: Announcement = {
   nodeId: nodeIdOf("a"),
   cluster: "shop.7",
-  scheme: "mqtt",
   address: "10.0.0.7",
   port: 1883,
   isGoodbye: false,
@@ -24,12 +23,7 @@ const announced: Announcement = {
 
 t.test("decodeMessage() decodes the agents' messages, and nothing else", async (t) => {
   t.strictSame(decodeMessage(QUERY), { kind: "query" });
-  for (const each of [
-    announced,
-    { ...announced, address: "::1" },
-    { ...announced, scheme: "mqtts" } as const,
-    { ...announced, isGoodbye: true },
-  ])
+  for (const each of [announced, { ...announced, address: "::1" }, { ...announced, isGoodbye: true }])
     t.strictSame(decodeMessage(encodeAnnouncement(each)), { kind: "answer", ...each });
   t.ok(encodeAnnouncement(announced).length < 512);
 
@@ -100,8 +94,8 @@ t.test("Finds keeps one broker per node and link, and is bounded", async (t) => 
   t.equal(hear({ ...announced, address: "127.0.0.1" }, lan), false);
   t.equal(hear({ ...announced, address: "0.0.0.0" }, lan), false);
   t.equal(hear({ ...announced, address: "10.0.0.9" }, { ...lan, via: "10.0.0.8" }), true);
-  t.strictSame(urls(), ["mqtt://10.0.0.9:1883"], "the newest address counts");
-  t.equal(hear({ ...announced, scheme: "mqtts" }, lan), true);
+  t.strictSame(urls(), ["mqtts://10.0.0.9:1883"], "the newest address counts");
+  t.equal(hear(announced, lan), true);
   t.strictSame(urls(), ["mqtts://10.0.0.7:1883"]);
   t.equal(hear({ ...announced, isGoodbye: true }, lan), true);
   t.strictSame(urls(), []);
@@ -109,7 +103,7 @@ t.test("Finds keeps one broker per node and link, and is bounded", async (t) => 
   for (let port = 1; port <= 20; port++)
     hear({ ...announced, nodeId: nodeIdOf("a").slice(2) + String(port).padStart(2, "0"), port }, lan);
   t.equal(urls().length, 16);
-  t.equal(urls()[0], "mqtt://10.0.0.7:20");
+  t.equal(urls()[0], "mqtts://10.0.0.7:20");
   clock.advance(4_500_000);
   t.strictSame(urls(), []);
 });

@@ -40,7 +40,11 @@ t.test("a cluster node gets the keys, whatever others request in the same second
     tokens: { redeem: async () => false },
     scope: scopeFor(t),
   });
-  const { client } = await rawClient(urlOf(bus), { clientId: `${requester.nodeId}-x` });
+  const { client } = await rawClient(
+    urlOf(bus),
+    { clientId: `${requester.nodeId}-x` },
+    { ring: ringOf(SECRET) },
+  );
   t.teardown(async () => {
     client.end(true);
     await bus.close();

@@ -8,7 +8,7 @@ import { EmbeddedBroker } from "../../../agent/core/bus/broker/embedded-broker.t
 import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
 import type { TlsPeer } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
 import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
-import { inboxTopic } from "../../../agent/core/bus/topics.ts";
+import { BROKER_ID_TOPIC, inboxTopic } from "../../../agent/core/bus/topics.ts";
 import type { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
 import { signCertificate } from "../../../agent/core/tls/sign-certificate.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
@@ -23,6 +23,7 @@ import {
   urlOf,
 } from "../../harness/bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../../harness/bus/node-with-certificate.ts";
+import { SiteBroker } from "../../harness/site-broker.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 
@@ -180,23 +181,21 @@ t.test("a site broker that claims to be a node's own does not displace any link"
   const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
   const b = await openBus("b", two);
   // This broker tells every client that it belongs to the given node.
-  const posing = ({ nodeId }: Member): Promise<TestBus> => openBus("e", { nodeId, hasTls: false });
+  const posing = async ({ nodeId }: Member): Promise<SiteBroker> => {
+    const broker = await SiteBroker.open();
+    const { client } = await rawClient(broker.url);
+    await client.publishAsync(BROKER_ID_TOPIC, nodeId, { qos: 1, retain: true });
+    await client.endAsync();
+    return broker;
+  };
   const brokers = [await posing(one), await posing(two)] as const;
-  const a = await openBus("a", { ...one, seeds: [...brokers.map(urlOf), urlOf(b)] });
+  const a = await openBus("a", { ...one, seeds: [...brokers.map(({ url }) => url), urlOf(b)] });
   t.teardown(() => Promise.all([a, b, ...brokers].map((bus) => bus.close())));
   await eventually("all serve", () => a.links().every(({ up }) => up));
   t.same(
     a.links().map(({ nodeId }) => nodeId),
     [null, null, two.nodeId],
   );
-});
-
-t.test("a node knows its own broker by another name, without TLS too", async (t) => {
-  const { certificate: _, ...node } = nodeWithCertificate(KEY);
-  const a = await openBus("a", { ...node, hasTls: false, listen: { host: "0.0.0.0", port: 0 } });
-  t.teardown(() => a.close());
-  a.setFoundSeeds([urlOf(a).replace("0.0.0.0", "127.0.0.1")]);
-  await eventually("recognised", () => a.links()[0]?.reason === "this is the node's own broker");
 });
 
 t.test("nodes whose clocks are years apart can connect", async (t) => {

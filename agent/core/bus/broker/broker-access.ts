@@ -33,7 +33,7 @@ const CLIENT_ID_LENGTH_MAX = 128;
  * sessions, QoS 2, retained messages other than presence, and topics outside the bus. MQTT 3.1.1 cannot deny a PUBLISH, so the broker
  * closes the connection instead [MQTT-3.3.5-2]. Each `refuse` method returns the reason to refuse, or null to accept.
  *
- * A client ID must start with its node's ID. With TLS, the certificate proves the node ID. Otherwise the rule only catches mistakes.
+ * A client ID must start with its node's ID, which the client's certificate proves.
  *
  * Guests are clients without a certificate from this cluster, such as a new node or one that missed a key rotation. A guest may only read
  * the broker's identity, send one request to the broker's node, and receive responses (see `requestUnauthenticated`).
@@ -62,7 +62,7 @@ export class BrokerAccess {
     if (shown === null) this.#addGuest(socket);
   }
 
-  /** Returns the client's certificate, or null if the client is a guest or the broker does not use TLS. */
+  /** Returns the client's certificate, or null if the client is a guest. */
   member(connection: object): MemberCertificate | null {
     return this.#certificates.get(connection) ?? null;
   }

@@ -1,16 +1,15 @@
 import { once } from "node:events";
-import { type AddressInfo, createServer, type Server, type Socket } from "node:net";
+import type { AddressInfo, Server, Socket } from "node:net";
 import { Aedes, type AedesOptions } from "aedes";
 import type { Context } from "../../../platform/async/context.ts";
 import { systemErrorCode } from "../../../platform/files/directory.ts";
-import type { ListenAddress } from "../../../platform/listen.ts";
+import { formatUrl, type ListenAddress } from "../../../platform/listen.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { createMemberServer, type NodeCertificate } from "../../tls/node-certificate.ts";
 import { type BusLimits, tcpKeepaliveMs } from "../bus-limits.ts";
 import { OWN_BROKER_PATH, type Route } from "../datagrams/paths.ts";
 import type { TlsPeer } from "../encryption/cluster-cipher.ts";
 import { decodePublish } from "../mqtt-frames.ts";
-import { formatEndpoint } from "../open-broker-client.ts";
 import { BROKER_ID_TOPIC, parseNodeTopic } from "../topics.ts";
 import { isRequesterId } from "../unauthenticated-request.ts";
 import { BrokerAccess, type Message } from "./broker-access.ts";
@@ -27,8 +26,7 @@ type Receiver = (topic: string, payload: Buffer, tlsPeer: TlsPeer) => boolean;
 interface EmbeddedBrokerOptions extends Pick<Context, "clock" | "logger"> {
   readonly nodeId: string;
   readonly listen: ListenAddress;
-  /** Without a certificate, the broker accepts any client over plain MQTT. */
-  readonly certificate?: NodeCertificate | null;
+  readonly certificate: NodeCertificate;
   readonly limits: BusLimits;
 }
 
@@ -49,7 +47,7 @@ type TimedClient = AedesClient & { readonly _keepaliveTimer?: NodeJS.Timeout | n
 const AEDES_HEARTBEAT_MS = 2 ** 29 - 1;
 
 /**
- * This node's own broker: aedes on a TCP server. The node itself uses it in process, without a socket.
+ * This node's own broker: aedes on a TLS server. The node itself uses it in process, without a socket.
  *
  * Memory use is bounded regardless of what clients do; see `BusLimits` and `BrokerAccess`. If a client stops reading, the broker drops its
  * datagrams, and eventually disconnects it.
@@ -98,10 +96,10 @@ export class EmbeddedBroker implements Route {
   }
 
   private constructor(options: EmbeddedBrokerOptions) {
-    const { nodeId, certificate = null, limits, clock, logger } = options;
+    const { nodeId, certificate, limits, clock, logger } = options;
     this.#options = options;
     this.#access = new BrokerAccess(options);
-    this.#limiter = new ClientLimiter(limits, clock, certificate !== null);
+    this.#limiter = new ClientLimiter(limits, clock, true);
     this.#aedes = new Aedes({
       id: nodeId,
       mq: this.#fanout,
@@ -114,14 +112,11 @@ export class EmbeddedBroker implements Route {
     });
     const sockets = { noDelay: true, keepAlive: true, keepAliveInitialDelay: tcpKeepaliveMs(limits) };
     const handshake = { handshakeTimeout: limits.brokerConnectTimeoutMs, logger };
-    this.#server =
-      certificate === null
-        ? createServer(sockets, (socket) => this.#accept(socket))
-        : createMemberServer(certificate, { ...sockets, ...handshake }, (socket, shown) => {
-            this.#access.identify(socket, shown);
-            if (shown !== null) this.#limiter.promote(socket);
-            this.#accept(socket);
-          });
+    this.#server = createMemberServer(certificate, { ...sockets, ...handshake }, (socket, shown) => {
+      this.#access.identify(socket, shown);
+      if (shown !== null) this.#limiter.promote(socket);
+      this.#accept(socket);
+    });
     // Admit connections before reading from them, and before the expensive certificate check.
     this.#server.prependListener("connection", (socket: Socket) => this.#admit(socket));
     this.#listenToClients();
@@ -155,14 +150,6 @@ export class EmbeddedBroker implements Route {
       done();
     });
     if (parseNodeTopic(filter)?.kind === "inbox") this.#ownInboxes.set(filter, receive);
-  }
-
-  /** True if a client is connected from this address and port. */
-  hasClientAt(end: string): boolean {
-    const ends = [...this.#sockets].map(({ remoteAddress, remotePort }) =>
-      formatEndpoint(remoteAddress, remotePort),
-    );
-    return end !== "" && ends.includes(end);
   }
 
   /** True if the owner of this inbox is connected here. */
@@ -207,7 +194,7 @@ export class EmbeddedBroker implements Route {
     for (const socket of this.#sockets) {
       const shown = this.#access.member(socket);
       if (shown === null || members.includes(shown.nodeId)) continue;
-      if (this.#options.certificate?.authenticate(shown.certificate) === null) socket.destroy();
+      if (this.#options.certificate.authenticate(shown.certificate) === null) socket.destroy();
     }
   }
 
@@ -230,7 +217,7 @@ export class EmbeddedBroker implements Route {
   };
 
   async #listen(): Promise<void> {
-    const { listen, certificate, logger } = this.#options;
+    const { listen, logger } = this.#options;
     await once(this.#server.listen(listen.port, listen.host), "listening").catch((error: Error) => {
       throw listenError(error, listen);
     });
@@ -238,8 +225,7 @@ export class EmbeddedBroker implements Route {
       logger.log("error", "The MQTT broker cannot accept connections.", { error }),
     );
     const { port } = this.#server.address() as AddressInfo;
-    const host = listen.host.includes(":") ? `[${listen.host}]` : listen.host;
-    this.#url = `${certificate ? "mqtts" : "mqtt"}://${host}:${port}`;
+    this.#url = formatUrl("mqtts", listen.host, port);
   }
 
   #admit(socket: Socket): void {

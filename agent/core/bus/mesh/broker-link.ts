@@ -13,7 +13,6 @@ import {
   type BrokerAddress,
   type BrokerClientOptions,
   disconnected,
-  formatEndpoint,
   type LinkFault,
   type LinkStatus,
   openBrokerClient,
@@ -108,7 +107,7 @@ export class BrokerLink implements Route {
   }
 
   /**
-   * The ID of the node that runs this broker; null for a site broker or without TLS. It is kept while the link is down, and taken only
+   * The ID of the node that runs this broker; null for a site broker. It is kept while the link is down, and taken only
    * from the broker's certificate. Otherwise a broker could claim another node's ID, and this node would drop its real link to that node.
    */
   get nodeId(): string | null {
@@ -127,11 +126,6 @@ export class BrokerLink implements Route {
   /** The number of the latest connection; see `PresenceMessage`. */
   get connection(): number {
     return this.#connection;
-  }
-
-  /** The local address and port of the connection; empty if there is none. */
-  get localEndpoint(): string {
-    return this.#socket === null ? "" : formatEndpoint(this.#socket.localAddress, this.#socket.localPort);
   }
 
   /** Returns the number of bytes queued for the broker. */

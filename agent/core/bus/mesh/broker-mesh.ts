@@ -204,10 +204,10 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   #parkIfRedundant(link: BrokerLink): void {
-    const { nodeId, limits, broker } = this.#options;
+    const { nodeId, limits } = this.#options;
     // Parking triggers no last will, so republish to replace any presence that the link left on the broker.
     const first = this.#findUp((other) => other !== link && other.nodeId === link.nodeId);
-    if (link.nodeId === nodeId || broker?.hasClientAt(link.localEndpoint) === true) {
+    if (link.nodeId === nodeId) {
       link.park("this is the node's own broker", limits.redundantRetryMs);
       this.#publishOwn("up");
     } else if (link.nodeId !== null && first !== undefined) {

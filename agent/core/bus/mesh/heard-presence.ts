@@ -78,7 +78,7 @@ export class HeardPresence {
     return all.flatMap(({ broker, payload }) => (payload === null ? [broker] : []));
   }
 
-  /** Records that a node's broker refused the connection. With TLS, a key mismatch shows up this way, before any presence is received. */
+  /** Records that a node's broker refused the connection. A key mismatch shows up this way, before any presence is received. */
   refusedBy(broker: string, nodeId: string): void {
     this.#options.onDecryptFailed("wrong-key", nodeId);
     this.#keep({ broker, nodeId, payload: null });
