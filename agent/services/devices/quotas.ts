@@ -4,6 +4,7 @@ import type { Account, Exceeded, Quota } from "../../core/store/data/stream.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Clock } from "../../platform/clock.ts";
+import { TokenBucket } from "../../platform/token-bucket.ts";
 import { MqttError } from "./protocol.ts";
 
 /** The limits of one box. The store enforces those of the site. */
@@ -29,37 +30,29 @@ const LARGE_PACKETS_MAX = 64;
 
 /** An account with a share of 100 % may get this many times `device-rate` messages a second, and a second's worth at once. */
 const DELIVERY_FACTOR = 20;
-const BURST_MS = 1_000;
 
 /** Where a large packet takes memory: in a WebSocket, on its way in, on its way out, or with a member of a shared subscription. */
 export type Stage = "framing" | "sending" | "receiving" | "dealing";
 
 /** Limits the rate at which a box delivers messages to one account, because one message for many subscribers is much work. */
 export class Pace {
-  readonly #clock: Clock;
-  readonly #msEach: number;
+  readonly #deliveries: TokenBucket;
+  readonly #reports: TokenBucket;
   readonly #onExceeded: () => void;
-  /** The time at which the deliveries so far will have been paid for. */
-  #paidMs = 0;
-  #reportedMs = -Infinity;
 
   constructor(clock: Clock, perSecond: number, onExceeded: () => void) {
-    this.#clock = clock;
-    this.#msEach = 1_000 / perSecond;
+    this.#deliveries = new TokenBucket(clock, { burst: perSecond, intervalMs: 1_000 / perSecond });
+    this.#reports = new TokenBucket(clock, { burst: 1, intervalMs: 1_000 });
     this.#onExceeded = onExceeded;
   }
 
   /** How long the next delivery must wait. */
   get waitMs(): number {
-    return Math.max(0, this.#paidMs - BURST_MS - this.#clock.nowMs());
+    return this.#deliveries.waitMs();
   }
 
   charge(deliveries: number): void {
-    const nowMs = this.#clock.nowMs();
-    this.#paidMs = Math.max(this.#paidMs, nowMs) + deliveries * this.#msEach;
-    if (this.#paidMs - BURST_MS <= nowMs || nowMs - this.#reportedMs < BURST_MS) return;
-    this.#reportedMs = nowMs;
-    this.#onExceeded();
+    if (this.#deliveries.take(deliveries) > 0 && this.#reports.tryTake()) this.#onExceeded();
   }
 }
 

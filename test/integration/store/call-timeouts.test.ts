@@ -4,27 +4,10 @@ import {
   READ_BLOCKING_SHARE,
   WRITE_WAIT_MS_MAX,
 } from "../../../agent/core/store/data/limits.ts";
-import { BlockingAllowance } from "../../../agent/core/store/worker/call-timeouts.ts";
 import { runQuery } from "../../harness/store/query.ts";
 import { entry, StoreNode, statement } from "../../harness/store/store-node.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { QueryClock } from "./query-clock.ts";
-
-t.test(
-  "queries may block writes for one second at a time, and for a limited share of the time",
-  async (t) => {
-    const allowance = new BlockingAllowance(5_000);
-    t.equal(allowance.leftMs(5_000), WRITE_WAIT_MS_MAX);
-    allowance.take(WRITE_WAIT_MS_MAX - READ_BLOCKING_MS_MIN, 5_000);
-    t.equal(allowance.pauseMs(5_000), 0);
-    allowance.take(WRITE_WAIT_MS_MAX, 5_000);
-    t.equal(allowance.leftMs(5_000), 0, "the allowance never goes negative");
-    t.equal(allowance.pauseMs(5_000), READ_BLOCKING_MS_MIN / READ_BLOCKING_SHARE);
-    t.equal(allowance.leftMs(6_000), 1_000 * READ_BLOCKING_SHARE);
-    t.equal(allowance.pauseMs(5_000 + READ_BLOCKING_MS_MIN / READ_BLOCKING_SHARE), 0);
-    t.equal(allowance.leftMs(1e9), WRITE_WAIT_MS_MAX);
-  },
-);
 
 t.test("a series of endless queries blocks writes for less time with each query", async (t) => {
   const clock = new QueryClock();

@@ -1,6 +1,7 @@
 import { Socket } from "node:net";
 import { LRUCache } from "lru-cache";
 import type { Clock, Timer } from "../../../platform/clock.ts";
+import { RateLimiter } from "../../../platform/rate-limiter.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { FrameGuard } from "../mqtt-frames.ts";
 import { formatEndpoint } from "../open-broker-client.ts";
@@ -19,8 +20,6 @@ const FAMILIAR_MAX = 512;
 const BURST_MS = 100;
 /** An address may not open new connections while its rate limit would make it wait this long or longer. */
 const DEBT_MS_MAX = 1_000;
-/** The number of addresses whose usage is remembered. */
-const ADDRESSES_MAX = 1_024;
 
 /**
  * Sits between the broker's port and aedes, the MQTT broker library, which would otherwise process all available data at once. This class
@@ -41,9 +40,8 @@ export class ClientLimiter {
   readonly #familiar = new LRUCache<string, true>({ max: FAMILIAR_MAX });
   /** All admitted connections, by remote address and port. */
   readonly #sockets = new Map<string, Socket>();
-  readonly #packetsPerMs: number;
-  /** For each address, the time at which it will be back within its rate limit. Each packet delays that time. */
-  readonly #usedUntilMs = new LRUCache<string, number>({ max: ADDRESSES_MAX });
+  /** The packets that each address may send. */
+  readonly #packets: RateLimiter;
 
   constructor(
     limits: QuotaLimits & Pick<BusLimits, "brokerPacketsPerSecondMax">,
@@ -53,7 +51,8 @@ export class ClientLimiter {
     this.#clock = clock;
     this.#quota = new ConnectionQuota(limits);
     this.#strangers = requiresCertificates ? new ConnectionQuota(limits, true) : null;
-    this.#packetsPerMs = limits.brokerPacketsPerSecondMax / 1_000;
+    const intervalMs = 1_000 / limits.brokerPacketsPerSecondMax;
+    this.#packets = new RateLimiter(clock, { burst: BURST_MS / intervalMs, intervalMs });
   }
 
   /** Admits a connection before anything is read from it. Returns false and closes it if it exceeds a limit. Call `watch` next. */
@@ -101,16 +100,12 @@ export class ClientLimiter {
 
   /** Charges an address for `packets` packets. Returns the milliseconds for which reading from it should pause. */
   spend(address: string, packets: number): number {
-    const nowMs = this.#clock.nowMs();
-    const usedMs =
-      Math.max(this.#usedUntilMs.get(address) ?? 0, nowMs - BURST_MS) + packets / this.#packetsPerMs;
-    this.#usedUntilMs.set(address, usedMs);
-    return Math.max(0, usedMs - nowMs);
+    return this.#packets.bucketOf(address).take(packets);
   }
 
   /** False while an address is so far over its rate that its connections are not worth accepting. */
   mayConnect(address: string): boolean {
-    return (this.#usedUntilMs.peek(address) ?? 0) - this.#clock.nowMs() < DEBT_MS_MAX;
+    return this.#packets.bucketOf(address).waitMs() < DEBT_MS_MAX;
   }
 }
 

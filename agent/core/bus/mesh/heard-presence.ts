@@ -1,5 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
+import { TokenBucket } from "../../../platform/token-bucket.ts";
 import type { BusCounters } from "../bus-counters.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { type ClusterCipher, type DecryptFailure, SIGNED_WILL } from "../encryption/cluster-cipher.ts";
@@ -170,9 +171,8 @@ interface PresenceQueueOptions {
   readonly read: (raw: RawPresence) => void;
 }
 
-/** Processing one broker's presence messages may take 1/`SHARE` of the thread's time, averaged over `BURST_MS`. */
-const SHARE = 20;
-const BURST_MS = 2_000;
+/** Processing one broker's presence messages may take 100 ms at a stretch, and a twentieth of the thread's time overall. */
+const THREAD_TIME_MS = { burst: 100, intervalMs: 20 };
 /** The maximum number of queued messages about unknown nodes. */
 const STRANGERS_MAX = 64;
 
@@ -187,12 +187,13 @@ export class PresenceQueue {
   readonly #options: PresenceQueueOptions;
   readonly #known = new Map<string, RawPresence>();
   readonly #strangers = new Map<string, RawPresence>();
-  #usedUntilMs = Number.NEGATIVE_INFINITY;
+  readonly #threadTime: TokenBucket;
   /** The timer that resumes processing. It is set while the broker's messages have used up their share of the thread's time. */
   readonly #pause: Timeout;
 
   constructor(options: PresenceQueueOptions) {
     this.#options = options;
+    this.#threadTime = new TokenBucket(options.scope.clock, THREAD_TIME_MS);
     this.#pause = options.scope.timeout();
   }
 
@@ -219,9 +220,8 @@ export class PresenceQueue {
     const { scope, read } = this.#options;
     const sinceMs = scope.clock.nowMs();
     read(raw);
-    const nowMs = scope.clock.nowMs();
-    this.#usedUntilMs = Math.max(this.#usedUntilMs, sinceMs - BURST_MS) + SHARE * (nowMs - sinceMs);
-    if (this.#usedUntilMs > nowMs) this.#pause.setIfSooner(this.#usedUntilMs - nowMs, () => this.#resume());
+    const waitMs = this.#threadTime.take(scope.clock.nowMs() - sinceMs);
+    if (waitMs > 0) this.#pause.setIfSooner(waitMs, () => this.#resume());
   }
 
   #resume(): void {

@@ -1,4 +1,5 @@
 import type { Clock } from "../../../platform/clock.ts";
+import { TokenBucket } from "../../../platform/token-bucket.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import {
   READ_BLOCKING_MS_MIN,
@@ -32,7 +33,8 @@ interface Limit {
 export class CallTimeouts {
   readonly #clock: Clock;
   readonly #worker: WorkerSupervisor;
-  readonly #allowance: BlockingAllowance;
+  /** Reads may block writes for `WRITE_WAIT_MS_MAX` at a stretch, and for `READ_BLOCKING_SHARE` of the time overall. */
+  readonly #allowance: TokenBucket;
   readonly #writes = new Set<Write>();
   readonly #limits = new Map<Call, Limit>();
   #isCheckDue = false;
@@ -40,7 +42,10 @@ export class CallTimeouts {
   constructor(clock: Clock, worker: WorkerSupervisor) {
     this.#clock = clock;
     this.#worker = worker;
-    this.#allowance = new BlockingAllowance(clock.nowMs());
+    this.#allowance = new TokenBucket(clock, {
+      burst: WRITE_WAIT_MS_MAX,
+      intervalMs: 1 / READ_BLOCKING_SHARE,
+    });
   }
 
   /** The number of reads and dry runs that have not ended. */
@@ -89,20 +94,20 @@ export class CallTimeouts {
       // Give an aborted call until the next check to finish, because cancelling a running call restarts the worker.
       else if (signal?.aborted === true) limit.dueMs = nowMs;
     }
-    if (this.#writes.size > 0) this.#makeWay(nowMs);
+    if (this.#writes.size > 0) this.#makeWay();
     this.#isCheckDue = false;
     if (this.#limits.size + this.#writes.size > 0) this.#checkSoon();
   }
 
   /** Lets a waiting write overtake queued reads, and cancels the running call if it has blocked writes for long enough. */
-  #makeWay(nowMs: number): void {
+  #makeWay(): void {
     const { running } = this.#worker;
     if (running === null) return;
     const { call, ms } = running;
     if (isRead(call.method) && this.#blockedMs(call, SLOW_CALL_MS) === SLOW_CALL_MS)
       this.#worker.recallReads();
     const blockedMs = this.#blockedMs(call, ms);
-    const allowedMs = isRead(call.method) ? this.#allowance.leftMs(nowMs) : WRITE_WAIT_MS_MAX;
+    const allowedMs = isRead(call.method) ? this.#allowance.tokens : WRITE_WAIT_MS_MAX;
     if (blockedMs < allowedMs || ms < SLOW_CALL_MS) return;
     if (isRead(call.method)) this.#charge(blockedMs);
     this.#worker.cancel(call, () => blockedWrites(call, blockedMs));
@@ -117,38 +122,12 @@ export class CallTimeouts {
 
   /** Deducts `blockedMs` from the time for which reads may block writes, and pauses reads if too little is left. */
   #charge(blockedMs: number): void {
-    const nowMs = this.#clock.nowMs();
-    this.#allowance.take(blockedMs, nowMs);
-    const pauseMs = this.#allowance.pauseMs(nowMs);
+    // Take no more than is left, so that the pause is short however long a read has blocked.
+    this.#allowance.take(Math.min(blockedMs, this.#allowance.tokens));
+    const pauseMs = this.#allowance.waitMs(READ_BLOCKING_MS_MIN);
     if (pauseMs === 0 || this.#worker.areReadsPaused) return;
     this.#worker.pauseReads(true);
     this.#clock.setTimer(pauseMs, () => this.#worker.pauseReads(false));
-  }
-}
-
-/** A token bucket that lets reads block writes for `WRITE_WAIT_MS_MAX` at a stretch, and for `READ_BLOCKING_SHARE` of the time overall. */
-export class BlockingAllowance {
-  #leftMs = WRITE_WAIT_MS_MAX;
-  #asOfMs: number;
-
-  constructor(nowMs: number) {
-    this.#asOfMs = nowMs;
-  }
-
-  leftMs(nowMs: number): number {
-    const gainedMs = (nowMs - this.#asOfMs) * READ_BLOCKING_SHARE;
-    this.#leftMs = Math.min(WRITE_WAIT_MS_MAX, this.#leftMs + gainedMs);
-    this.#asOfMs = nowMs;
-    return this.#leftMs;
-  }
-
-  take(ms: number, nowMs: number): void {
-    this.#leftMs = Math.max(0, this.leftMs(nowMs) - ms);
-  }
-
-  /** The time until a read may start; 0 if one may start now. */
-  pauseMs(nowMs: number): number {
-    return Math.max(0, READ_BLOCKING_MS_MIN - this.leftMs(nowMs)) / READ_BLOCKING_SHARE;
   }
 }
 

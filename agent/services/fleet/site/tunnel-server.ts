@@ -8,6 +8,7 @@ import type { Scope } from "../../../platform/async/scope.ts";
 import { Waiters } from "../../../platform/async/waiters.ts";
 import { REJECTED_LOGIN } from "../../../platform/logger.ts";
 import { RateLimiter } from "../../../platform/rate-limiter.ts";
+import { TokenBucket } from "../../../platform/token-bucket.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { idOfKey } from "../signature.ts";
 import { type Grant, openGrant } from "../tunnel/grant.ts";
@@ -101,8 +102,8 @@ export class TunnelServer {
   readonly #closings: Waiters;
   /** The id of the box that last relayed a frame to this one. */
   #relay: string | null = null;
-  /** The time at which the traffic so far is within the rate limit. */
-  #pacedMs = 0;
+  /** Counts the uplink's time in milliseconds, not bytes, because the rate limit can change. */
+  readonly #uplinkTime: TokenBucket;
 
   constructor(options: TunnelOptions, site: TunnelSite) {
     const { scope, clock, bus } = options;
@@ -111,6 +112,7 @@ export class TunnelServer {
     this.#scope = scope.child();
     this.#handshakes = new RateLimiter(clock, HANDSHAKES);
     this.#openings = new RateLimiter(clock, OPENINGS);
+    this.#uplinkTime = new TokenBucket(clock, { burst: BURST_MS, intervalMs: 1 });
     this.#closings = new Waiters(clock);
     this.#scope.defer(bus.onDatagram(OUTBOUND, (_from, body) => site.publish(body)));
     this.#scope.defer(
@@ -334,10 +336,7 @@ export class TunnelServer {
 
   /** Charges `bytes` to the rate limit, and returns how long they must wait. Each tunnel waits for one segment at a time, so they take turns. */
   #delayMs(bytes: number): number {
-    const nowMs = this.#options.clock.nowMs();
-    this.#pacedMs =
-      Math.max(this.#pacedMs, nowMs - BURST_MS) + (1_000 * bytes) / this.#options.tunnelBytesPerS();
-    return this.#pacedMs - nowMs;
+    return this.#uplinkTime.take((1_000 * bytes) / this.#options.tunnelBytesPerS());
   }
 
   async #finish(): Promise<void> {
