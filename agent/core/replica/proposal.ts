@@ -56,10 +56,6 @@ export function isBatched(proposal: Proposal): proposal is BatchedWrite {
   return proposal.kind === "sql" || proposal.kind === "kv" || proposal.kind === "stream";
 }
 
-export function isSqlBatch(submission: Submission): submission is Batch<SqlProposal> {
-  return submission.kind === "batch" && submission.of === "sql";
-}
-
 /** Returns a batch's writes, or any other command as the only element. */
 export function proposalsOf(submission: Submission): readonly Proposal[] {
   return submission.kind === "batch" ? submission.writes : [submission];

@@ -1,10 +1,11 @@
 import type { Bus } from "../../core/bus/bus.ts";
 import type { Account } from "../../core/store/data/stream.ts";
+import { sizeOf } from "../../core/store/data/stream.ts";
 import { ACCOUNT } from "../../core/store/data/stream-request.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { bool, bytes, list, nullable, text, uint, union } from "../../platform/codec.ts";
 import { type BrokerPresence, DEVICES, findBrokers } from "./brokers.ts";
-import { type Details, type Message, sizeOf } from "./protocol.ts";
+import type { Details, Message } from "./protocol.ts";
 
 const DATAGRAM_BYTES = 32 * 1024;
 /** The assumed size of news that has no message. */

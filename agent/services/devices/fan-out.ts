@@ -1,9 +1,10 @@
 import type { StreamService } from "../../core/replica/stream-service.ts";
+import { sizeOf } from "../../core/store/data/stream.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { FilterTree } from "./filter-tree.ts";
-import { type Message, sizeOf, withDetails } from "./protocol.ts";
+import { type Message, withDetails } from "./protocol.ts";
 
 const [WAIT_MS, RETRY_MS, IDLE_MS] = [60_000, 1_000, 3_600_000];
 

@@ -1,4 +1,5 @@
 import { crc32 } from "node:zlib";
+import { sizeOf } from "../../core/store/data/stream.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import type { Semaphore } from "../../platform/async/semaphore.ts";
 import { nextTurn } from "../../platform/clock.ts";
@@ -6,7 +7,7 @@ import type { News } from "./boxes.ts";
 import { covers } from "./logins.ts";
 import { Outlet } from "./outlet.ts";
 import type { Delivery } from "./packets.ts";
-import { type Message, sharedFilterOf, sizeOf } from "./protocol.ts";
+import { type Message, sharedFilterOf } from "./protocol.ts";
 import type { Pace } from "./quotas.ts";
 import { Session, type SessionContext } from "./session.ts";
 import { isLarge, Subscriber, type SubscriberContext } from "./subscriber.ts";

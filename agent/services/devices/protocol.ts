@@ -130,7 +130,3 @@ export function noticeOf(topic: string, payload: string, atMs: number): Message 
   const details = DETAILS.encode({ ...ROW_CHANGE, qos: 0 });
   return withDetails({ id: 0, atMs, topic, payload: Buffer.from(payload), details });
 }
-
-export function sizeOf({ topic, payload, details }: Pick<Message, "topic" | "payload" | "details">): number {
-  return topic.length + payload.length + details.length;
-}

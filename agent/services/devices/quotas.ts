@@ -1,6 +1,6 @@
 import { LRUCache } from "lru-cache";
 import type { Settings } from "../../core/config/settings.ts";
-import type { Account, Exceeded, Quota } from "../../core/store/data/stream.ts";
+import { type Account, type Exceeded, findExceeded, type Quota } from "../../core/store/data/stream.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Clock } from "../../platform/clock.ts";
@@ -85,12 +85,11 @@ export class Quotas {
   }
 
   /** Returns the limit that `amount` more would exceed, or null. */
-  check(quota: BoxQuota, { name, share }: Account, amount: number): Exceeded<BoxQuota> | null {
+  check(quota: BoxQuota, account: Account, amount: number): Exceeded<BoxQuota> | null {
     const { deviceConnections, deviceSubscriptions } = this.#options.settings;
     const limit = quota === "connections" ? deviceConnections : deviceSubscriptions;
-    const own = this.#used.get(`${quota} ${name}`) ?? 0;
-    const isShare = share < 100 && own + amount > Math.ceil((limit * share) / 100);
-    return isShare || this.total(quota) + amount > limit ? { quota, isShare } : null;
+    const own = this.#used.get(`${quota} ${account.name}`) ?? 0;
+    return findExceeded(quota, account, { own, total: this.total(quota), added: amount, limit });
   }
 
   /** Charges `amount` and returns null, or charges nothing and returns the error for the client. */

@@ -7,12 +7,13 @@ import type {
   StepResult,
   Will,
 } from "../../core/store/data/stream.ts";
+import { sizeOf } from "../../core/store/data/stream.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import { bool, list, struct, text, uint } from "../../platform/codec.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { Boxes } from "./boxes.ts";
-import { MqttError, sizeOf, takenOver } from "./protocol.ts";
+import { MqttError, takenOver } from "./protocol.ts";
 import type { Quotas } from "./quotas.ts";
 import type { WriteQueue, Writer } from "./write-queue.ts";
 

@@ -5,6 +5,7 @@ import {
   type StreamService,
 } from "../../core/replica/stream-service.ts";
 import { matchesTopic } from "../../core/replica/topic-filter.ts";
+import { sizeOf } from "../../core/store/data/stream.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import { ownBytes } from "../../platform/codec.ts";
 import type { FanOut, Receiver } from "./fan-out.ts";
@@ -16,7 +17,6 @@ import {
   type MqttError,
   noticeOf,
   sharedFilterOf,
-  sizeOf,
   withDetails,
 } from "./protocol.ts";
 import type { Pace, Quotas } from "./quotas.ts";

@@ -20,7 +20,6 @@ import {
   type Batch,
   isBarrier,
   isEmpty,
-  isSqlBatch,
   mayChangeSchema,
   type Proposal,
   proposalsOf,
@@ -473,12 +472,14 @@ function commandOf({ request, stamp, writes }: Candidate): BatchCommand<SqlWrite
  * stale. A client's retry in another batch must not share that result.
  */
 function sessionOf(command: Submission): SessionGuard | null {
-  const clients = isSqlBatch(command) && command.writes.length === 1 ? command.writes[0]?.session : null;
+  const writes = proposalsOf(command);
+  const clients = writes.length === 1 && writes[0]?.kind === "sql" ? writes[0].session : null;
   return ("session" in command ? command.session : null) ?? clients ?? null;
 }
 
 function isSqlWrite(request: Request): request is SqlRequest {
-  return isSqlBatch(request.proposal) && !isBarrier(request.proposal);
+  const { proposal } = request;
+  return proposal.kind === "batch" && proposal.of === "sql" && !isBarrier(proposal);
 }
 
 function notSettled(): TrivetError {

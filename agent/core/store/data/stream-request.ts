@@ -5,6 +5,7 @@ import {
   type ReaderUpdate,
   STREAM_POSITION,
   type StreamStep,
+  sizeOf,
   type Will,
 } from "./stream.ts";
 import type { StreamRequest } from "./types.ts";
@@ -60,10 +61,8 @@ export function requestSize(request: StreamRequest): { readonly items: number; r
   const messages = messagesOf(request);
   const step = request.kind === "step" ? request.step : null;
   let bytes = step?.kind === "commit" ? (step.reader?.state?.length ?? 0) : 0;
-  for (const { topic, payload, details } of step?.kind === "open" && step.will
-    ? [step.will.message]
-    : messages)
-    bytes += topic.length + payload.length + details.length;
+  for (const message of step?.kind === "open" && step.will ? [step.will.message] : messages)
+    bytes += sizeOf(message);
   return { items: Math.max(1, messages.length), bytes };
 }
 

@@ -107,6 +107,25 @@ export interface Exceeded<Name = Quota> {
   readonly isShare: boolean;
 }
 
+/** Returns the limit that `added` more would exceed, or null. `own` is what the account uses, and `total` what all accounts use. */
+export function findExceeded<Name>(
+  quota: Name,
+  { share }: Account,
+  { own, total, added, limit }: Readonly<Record<"own" | "total" | "added" | "limit", number>>,
+): Exceeded<Name> | null {
+  const isShare = share < 100 && own + added > Math.ceil((limit * share) / 100);
+  return isShare || total + added > limit ? { quota, isShare } : null;
+}
+
+/** The bytes of a message's topic, payload and details. */
+export function sizeOf({
+  topic,
+  payload,
+  details,
+}: Pick<NewMessage, "topic" | "payload" | "details">): number {
+  return topic.length + payload.length + details.length;
+}
+
 /** Identifies the connection that holds a will. */
 export interface WillHolder {
   /** The id of the MQTT broker, which is new after each start. */

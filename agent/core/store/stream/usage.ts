@@ -1,4 +1,4 @@
-import type { Account, Exceeded, Quota } from "../data/stream.ts";
+import { type Account, type Exceeded, findExceeded, type Quota } from "../data/stream.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 
 export const USAGE_SCHEMA =
@@ -31,9 +31,9 @@ export class Usage {
   }
 
   /** Returns the limit that `added` would exceed, or null if it fits. An account may always keep or lower its usage. */
-  check({ name, share }: Account, added: number, limit: number): Exceeded | null {
-    const isShare = share < 100 && (this.#amounts.get(name) ?? 0) + added > Math.ceil((limit * share) / 100);
-    return added > 0 && (isShare || this.total + added > limit) ? { quota: this.#quota, isShare } : null;
+  check(account: Account, added: number, limit: number): Exceeded | null {
+    const own = this.#amounts.get(account.name) ?? 0;
+    return added > 0 ? findExceeded(this.#quota, account, { own, total: this.total, added, limit }) : null;
   }
 
   /** Does nothing if `account` is null, which stands for the agents themselves. */
