@@ -1,5 +1,6 @@
 import { execFile } from "node:child_process";
 import type { Bus } from "../core/bus/bus.ts";
+import { findReachable } from "../core/membership/find-node.ts";
 import type { Service, ServiceRoute } from "../core/membership/view/service.ts";
 import { describeHardware, HARDWARE_PARTS } from "../core/placement/measure/hardware.ts";
 import type { AgentContext } from "../core/startup/agent-context.ts";
@@ -70,20 +71,11 @@ export class Maintenance implements Service {
   /** Takes `{"node"}`, a name or an id. Responds with that agent as it was before the restart. */
   async #restart(body: Uint8Array): Promise<RunningAgent> {
     const { nodeId, bus } = this.#options;
-    const wanted = parseJsonObject(body)?.["node"];
-    const [agent, ...more] = this.#agents.filter(({ id, name }) => id === wanted || name === wanted);
-    if (agent === undefined) {
-      const names = this.#agents.map(({ name }) => name).sort();
-      throw new TrivetError(
-        "unknown-node",
-        `No box named ${wanted} is reachable. These are: ${names.join(", ")}.`,
-      );
-    }
-    if (more.length > 0)
-      throw new TrivetError(
-        "ambiguous-node",
-        `Several boxes are named ${wanted}. Use the id from \`trivet node list --json\`.`,
-      );
+    const wanted = String(parseJsonObject(body)?.["node"]);
+    const { agent } = findReachable(
+      wanted,
+      this.#agents.map((agent) => ({ nodeId: agent.id, name: agent.name, agent })),
+    );
     if (agent.id === nodeId) this.#restartHere();
     else await bus.request(agent.id, RESTART, new Uint8Array(), { timeoutMs: TIMEOUT_MS });
     return agent;

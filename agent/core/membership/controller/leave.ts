@@ -6,6 +6,7 @@ import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
 import { neverVotes, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
 import { retryConflict } from "../../replica/objects-service.ts";
+import { matchNodes } from "../find-node.ts";
 import { type MemberRequester, sendToLeader } from "../leader-requests.ts";
 import type { AgentStatus } from "../view/agent-status.ts";
 import { peersIn } from "../view/presence.ts";
@@ -93,9 +94,6 @@ export function warnOfDeparture(
   return "Fewer than three boxes can vote now, so the cluster continues with one voter, and stops if that box fails. High availability returns with the third box.";
 }
 
-/** The shortest ID prefix that selects a node. A shorter one could match by accident. */
-const PREFIX_MIN = 4;
-
 /**
  * Removes a permanently lost node, so that the cluster stops waiting for it. `wanted` is its name, its ID or a prefix of its ID. If the
  * node returns, the others ignore it.
@@ -116,9 +114,7 @@ export async function removeNode(
 ): Promise<ClusterNode> {
   const { nodes, peers, ownNodeId, silence } = cluster;
   const known = await nodes.list();
-  const found = known.filter(({ nodeId, name }) => nodeId === wanted || name === wanted);
-  const isPrefix = found.length === 0 && wanted.length >= PREFIX_MIN;
-  if (isPrefix) found.push(...known.filter(({ nodeId }) => nodeId.startsWith(wanted)));
+  const found = matchNodes(wanted, known);
   const [node] = found;
   if (node === undefined) throw unknownNode(wanted, known);
   if (found.length > 1) throw ambiguousNode(wanted, found);

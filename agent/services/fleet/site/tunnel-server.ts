@@ -2,6 +2,7 @@ import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { RemoteAccess } from "../../../core/config/settings.ts";
+import { findReachable, matchNodes, type NamedNode } from "../../../core/membership/find-node.ts";
 import { includesRole, type TokenRole } from "../../../core/security/access-tokens.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope } from "../../../platform/async/scope.ts";
@@ -39,7 +40,6 @@ export const TUNNELS_MAX = { admin: 32, others: 24 };
 const HANDSHAKES = { countMax: 16, timeoutMs: 30_000, slowMs: 3_000, burst: 32, intervalMs: 200 };
 /** Each tunnel writes to the audit trail, which shares the stream with the sales. Only an admin may open them faster than this. */
 export const OPENINGS = { burst: 100, intervalMs: 5_000 };
-const ID_PREFIX_LENGTH_MIN = 8;
 export const IDLE_MS = 15 * 60_000;
 const CHECK_MS = 1_000;
 /** The rate limit does not delay this much traffic after a pause, so that typing stays responsive. */
@@ -80,8 +80,6 @@ interface TunnelSite {
   /** Sends a frame to the broker. Returns false if this box is not connected to it. */
   publish(frame: Uint8Array): boolean;
 }
-
-type Box = Readonly<Record<"nodeId" | "name", string>>;
 
 interface Tunnel {
   readonly stream: ReliableStream;
@@ -130,28 +128,19 @@ export class TunnelServer {
     const frame = FRAME.tryDecode(message);
     if (frame === null || (isOpening(frame) && !mayOpen)) return;
     const { nodeId, bus } = this.#options;
-    const [box, ...others] = this.#findBoxes(frame.node);
+    const [box, ...others] = frame.node === null ? [] : matchNodes(frame.node, this.#boxes);
     // Unless the name picks one box, this one takes the tunnel, and tells the operator what is wrong.
     if (box === undefined || others.length > 0 || box.nodeId === nodeId) this.#receive(frame);
     else bus.send(box.nodeId, INBOUND, message);
   }
 
-  /** The boxes that accept tunnels, beginning with this one. */
-  get #boxes(): readonly Box[] {
+  /** The boxes that accept tunnels. */
+  get #boxes(): readonly NamedNode[] {
     const { nodeId, nodeName, bus } = this.#options;
     const others = [...bus.peers().values()].flatMap(({ nodeId: id, up, presence }) =>
       up && id !== nodeId && presence?.extra?.["fleet"] ? { nodeId: id, name: presence.name } : [],
     );
     return [{ nodeId, name: nodeName }, ...others];
-  }
-
-  /** Returns the boxes that have this name, or whose id begins with it. Null means this box. */
-  #findBoxes(wanted: string | null): readonly Box[] {
-    if (wanted === null) return this.#boxes.slice(0, 1);
-    const mayBeId = wanted.length >= ID_PREFIX_LENGTH_MIN;
-    return this.#boxes.filter(
-      ({ nodeId, name }) => name === wanted || (mayBeId && nodeId.startsWith(wanted)),
-    );
   }
 
   #receive(frame: Frame): void {
@@ -283,21 +272,12 @@ export class TunnelServer {
   /** Resolves with the connection to the service, or with null for the API, which runs in this process. */
   async #connect({ service, node }: Hello, operator: Operator): Promise<Socket | null> {
     const { nodeId, nodeName, connectKubernetes } = this.#options;
-    const found = this.#findBoxes(node);
-    if (found.length > 1) {
-      const ids = found.map((box) => box.nodeId.slice(0, ID_PREFIX_LENGTH_MIN)).join(", ");
+    // The name may have come to select another box since the tunnel was opened.
+    if (node !== null && findReachable(node, this.#boxes).nodeId !== nodeId)
       throw new TrivetError(
-        "ambiguous-node",
-        `Several boxes are named ${node}. Use one of their ids: ${ids}.`,
+        "unknown-node",
+        `The tunnel has reached ${nodeName} instead of ${node}. Try again.`,
       );
-    }
-    if (found[0]?.nodeId !== nodeId) {
-      const names = this.#boxes
-        .map(({ name }) => name)
-        .sort()
-        .join(", ");
-      throw new TrivetError("unknown-node", `No box named ${node} is reachable. These are: ${names}.`);
-    }
     if (service === "api") return null;
     if (service === "kubernetes") return connectKubernetes(operator);
     const socket = connect(SSH);
