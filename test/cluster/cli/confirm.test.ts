@@ -1,11 +1,10 @@
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { t } from "tap";
-import { BUNDLE, newDirectory } from "../../harness/bundle.ts";
+import { newDirectory } from "../../harness/bundle.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { runAtTerminal } from "./terminal.ts";
 
 needPrograms("script");
 
@@ -20,17 +19,12 @@ t.test("trivet restore asks a person at a terminal, even if its output goes to a
 
   /** Restores the backup, answers the prompt with `answer`, and resolves with the number of sales that are left. */
   const restore = async (answer: string): Promise<unknown> => {
-    const command = `${process.execPath} ${BUNDLE} restore empty.db --api ${agent.url} --data ${agent.directory} | cat`;
-    // `script` gives the program a terminal, which a test does not have.
-    const terminal = spawn("script", ["-qec", command, "/dev/null"], { cwd });
-    const closed = once(terminal, "close");
-    let shown = "";
-    terminal.stdout.on("data", (chunk: Buffer) => {
-      shown += chunk;
+    const terminal = runAtTerminal(`restore empty.db --api ${agent.url} --data ${agent.directory} | cat`, {
+      cwd,
     });
-    await until("a prompt", DEADLINE_MS, async () => /to continue: |Restored/.test(shown) || null);
-    if (shown.includes("to continue: ")) terminal.stdin.write(`${answer}\n`);
-    await closed;
+    await until("a prompt", DEADLINE_MS, async () => /to continue: |Restored/.test(terminal.shown) || null);
+    if (terminal.shown.includes("to continue: ")) terminal.stdin.write(`${answer}\n`);
+    await terminal.closed;
     return (await agent.query("SELECT count(*) FROM sale", "linearizable")).results?.[0]?.values?.[0]?.[0];
   };
   await agent.execute(["INSERT INTO sale VALUES (1)"]);

@@ -1,12 +1,10 @@
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { readFile, stat } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { t } from "tap";
-import { BUNDLE } from "../../harness/bundle.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { runAtTerminal } from "./terminal.ts";
 
 needPrograms("script");
 
@@ -19,28 +17,17 @@ t.test("trivet sql at a terminal", async (t) => {
   agent.start();
   await agent.untilStatus("it leads", ({ raft }) => raft.role === "leader");
   const history = join(dirname(agent.directory), "history");
-  // `script` gives the program a terminal, which a test does not have.
-  const terminal = spawn(
-    "script",
-    ["-qec", `${process.execPath} ${BUNDLE} sql --api ${agent.url}`, "/dev/null"],
-    {
-      env: { ...process.env, TRIVET_HISTORY: history, TERM: "xterm" },
-      stdio: ["pipe", "pipe", "inherit"],
-    },
-  );
-  let shown = "";
-  terminal.stdout.on("data", (chunk: Buffer) => {
-    shown += chunk;
-  });
+  const env = { ...process.env, TRIVET_HISTORY: history, TERM: "xterm" };
+  const terminal = runAtTerminal(`sql --api ${agent.url}`, { env });
   /** Types a line and waits until `answer` appears after it. */
   const type = async (line: string, answer: string, end = "\n"): Promise<void> => {
-    const before = shown.length;
+    const before = terminal.shown.length;
     terminal.stdin.write(`${line}${end}`);
     await until(`${answer} after ${line}`, DEADLINE_MS, async () =>
-      shown.slice(before).includes(answer) ? true : null,
+      terminal.shown.slice(before).includes(answer) ? true : null,
     );
   };
-  await until("a prompt", DEADLINE_MS, async () => (shown.includes("trivet> ") ? true : null));
+  await until("a prompt", DEADLINE_MS, async () => (terminal.shown.includes("trivet> ") ? true : null));
   await type("CREATE TABLE sale (", "...>");
   await type("id INTEGER, what TEXT);", "ok");
   await type("INSERT INTO sale VALUES (7, 'tea');", "1 row affected");
@@ -54,7 +41,9 @@ t.test("trivet sql at a terminal", async (t) => {
   await type("PRAGMA foreign_keys=OFF;", "queued until PRAGMA foreign_keys=ON");
   await type("DELETE FROM sale;", "queued until PRAGMA foreign_keys=ON");
   terminal.stdin.write("\x03");
-  await until("what Ctrl-C does", DEADLINE_MS, async () => (shown.includes("discarded") ? true : null));
+  await until("what Ctrl-C does", DEADLINE_MS, async () =>
+    terminal.shown.includes("discarded") ? true : null,
+  );
   await type(".mode csv", "trivet> ");
   await type("SELECT * FROM sale;", "\r\n7,tea\r\n");
   await type("SELECT wh", "what", "\t");
@@ -65,16 +54,16 @@ t.test("trivet sql at a terminal", async (t) => {
   await type(".dump", "COMMIT;");
   await type(".tabels", 'did you mean ".tables"?');
   terminal.stdin.write(`${ENDLESS}\n`);
-  await until("it runs", DEADLINE_MS, async () => (shown.includes("FROM endless;") ? true : null));
+  await until("it runs", DEADLINE_MS, async () => (terminal.shown.includes("FROM endless;") ? true : null));
   terminal.stdin.write("\x03");
   await until("Ctrl-C ends the wait", DEADLINE_MS, async () =>
-    shown.includes("Interrupted while waiting") ? true : null,
+    terminal.shown.includes("Interrupted while waiting") ? true : null,
   );
   await type(".mode nothing", ".mode must be one of");
   terminal.stdin.write("exit\n");
-  const [code] = await once(terminal, "close");
+  const [code] = await terminal.closed;
   t.equal(code, 0);
-  t.notMatch(shown.slice(shown.lastIndexOf("exit")), "trivet> ", "no prompt follows exit");
+  t.notMatch(terminal.shown.slice(terminal.shown.lastIndexOf("exit")), "trivet> ", "no prompt follows exit");
   const kept = (await readFile(history, "utf8")).trimEnd().split("\n");
   t.equal(kept[0], "CREATE TABLE sale (");
   t.equal(kept.at(-1), "exit");
