@@ -3,9 +3,8 @@ import { addonCommand } from "./cli/commands/addon.ts";
 import { agentCommand } from "./cli/commands/agent.ts";
 import { captureCommand } from "./cli/commands/capture.ts";
 import { configCommand } from "./cli/commands/config.ts";
-import { firmwareCommand } from "./cli/commands/firmware.ts";
 import { installerCommand } from "./cli/commands/installer.ts";
-import { authorityCommand, keyCommand } from "./cli/commands/keys.ts";
+import { authorityCommand, keyCommand } from "./cli/commands/key.ts";
 import {
   imageCommand,
   kubeconfigCommand,
@@ -13,20 +12,21 @@ import {
   kubernetesHostCommand,
   recoveryKeyCommand,
 } from "./cli/commands/kubernetes.ts";
-import { logsCommand, restartCommand } from "./cli/commands/maintenance.ts";
+import { logsCommand, restartCommand } from "./cli/commands/logs.ts";
 import { nodeCommand } from "./cli/commands/node.ts";
 import { backupCommand, recoverCommand, restoreCommand } from "./cli/commands/recovery.ts";
 import { scoreCommand } from "./cli/commands/score.ts";
 import { importCommand, sqlCommand } from "./cli/commands/sql.ts";
 import { statusCommand } from "./cli/commands/status.ts";
-import { accessCommand, tokenCommand } from "./cli/commands/tokens.ts";
+import { accessCommand, tokenCommand } from "./cli/commands/token.ts";
+import { firmwareCommand } from "./cli/commands/update.ts";
 import { devCommand } from "./cli/dev/dev.ts";
 import { doctorCommand } from "./cli/doctor/doctor.ts";
 import { completionCommand, type HelpSection } from "./cli/help-text.ts";
-import { artifactCommand } from "./head-office/commands/artifact.ts";
 import { cardCommand } from "./head-office/commands/card.ts";
-import { channelCommand } from "./head-office/commands/channel.ts";
 import { fleetCommand } from "./head-office/commands/fleet.ts";
+import { artifactCommand } from "./head-office/commands/update.ts";
+import { channelCommand } from "./head-office/commands/update-publish.ts";
 import { VERSION } from "./platform/version.ts";
 
 const versionCommand: Command = {

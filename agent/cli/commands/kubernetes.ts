@@ -36,7 +36,7 @@ import {
 } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
-import { DAYS_FLAG, readExpiryMs } from "./keys.ts";
+import { DAYS_FLAG, readExpiryMs } from "./key.ts";
 
 export const kubectlCommand: Command = {
   name: "kubectl",

@@ -15,7 +15,7 @@ import {
 } from "../command.ts";
 import { confirmNewKey, followNewKey, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { hardwareCommand } from "./maintenance.ts";
+import { hardwareCommand } from "./logs.ts";
 
 const COLUMNS = [
   "NAME",

@@ -10,7 +10,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { ADMIN_KUBECONFIG } from "../../privileged/kubernetes-host/host.ts";
 import { DEFAULT_API } from "../api-flags.ts";
 import { type Command, printLines, UsageError } from "../command.ts";
-import { newClusterKey } from "../commands/keys.ts";
+import { newClusterKey } from "../commands/key.ts";
 import { type BoxNetwork, inBox, setUpBoxNetwork } from "./dev-kubernetes.ts";
 import { DevNode, type DevNodeView } from "./dev-node.ts";
 import { type DevNodePlan, describeCount, loadDevPlan } from "./dev-plan.ts";

@@ -2,7 +2,7 @@ import { createPublicKey, generateKeyPairSync, type KeyObject, randomBytes } fro
 import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
 import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
-import { newClusterKey } from "../../cli/commands/keys.ts";
+import { newClusterKey } from "../../cli/commands/key.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { type Order, signOrder } from "../../services/fleet/order.ts";
