@@ -3,30 +3,33 @@ import { addonCommand } from "./cli/commands/addon.ts";
 import { agentCommand } from "./cli/commands/agent.ts";
 import { captureCommand } from "./cli/commands/capture.ts";
 import { configCommand } from "./cli/commands/config.ts";
+import { hookCommand } from "./cli/commands/hook.ts";
 import { installerCommand } from "./cli/commands/installer.ts";
-import { authorityCommand, keyCommand } from "./cli/commands/key.ts";
+import { keyCommand } from "./cli/commands/key.ts";
 import {
   imageCommand,
   kubeconfigCommand,
   kubectlCommand,
   kubernetesHostCommand,
-  recoveryKeyCommand,
 } from "./cli/commands/kubernetes.ts";
-import { logsCommand, restartCommand } from "./cli/commands/logs.ts";
+import { logsCommand } from "./cli/commands/logs.ts";
 import { nodeCommand } from "./cli/commands/node.ts";
 import { backupCommand, recoverCommand, restoreCommand } from "./cli/commands/recovery.ts";
 import { scoreCommand } from "./cli/commands/score.ts";
 import { importCommand, sqlCommand } from "./cli/commands/sql.ts";
 import { statusCommand } from "./cli/commands/status.ts";
-import { accessCommand, tokenCommand } from "./cli/commands/token.ts";
-import { firmwareCommand } from "./cli/commands/update.ts";
+import { tokenCommand } from "./cli/commands/token.ts";
 import { devCommand } from "./cli/dev/dev.ts";
 import { doctorCommand } from "./cli/doctor/doctor.ts";
 import { completionCommand, type HelpSection } from "./cli/help-text.ts";
 import { cardCommand } from "./head-office/commands/card.ts";
 import { fleetCommand } from "./head-office/commands/fleet.ts";
-import { artifactCommand } from "./head-office/commands/update.ts";
-import { channelCommand } from "./head-office/commands/update-publish.ts";
+import { grantCommand } from "./head-office/commands/grant.ts";
+import { rolloutCommand } from "./head-office/commands/rollout.ts";
+import { siteCommand } from "./head-office/commands/site.ts";
+import { updateCommand } from "./head-office/commands/update.ts";
+import { createDeviceToken } from "./head-office/fleet/device-token.ts";
+import { exclusively } from "./head-office/fleet/fleet-file.ts";
 import { VERSION } from "./platform/version.ts";
 
 const versionCommand: Command = {
@@ -47,13 +50,12 @@ export const SECTIONS: readonly HelpSection[] = [
       doctorCommand,
       logsCommand,
       nodeCommand,
-      restartCommand,
       scoreCommand,
       configCommand,
       agentCommand,
       devCommand,
       versionCommand,
-      completionCommand(() => COMMANDS),
+      completionCommand(() => SECTIONS.flatMap(({ commands, isHidden }) => (isHidden ? [] : commands))),
     ],
   },
   {
@@ -61,12 +63,13 @@ export const SECTIONS: readonly HelpSection[] = [
     commands: [sqlCommand, importCommand, captureCommand, backupCommand, restoreCommand, recoverCommand],
   },
   { title: "Kubernetes", commands: [kubectlCommand, kubeconfigCommand, imageCommand, addonCommand] },
-  { title: "Fleet", commands: [fleetCommand, cardCommand, artifactCommand, channelCommand, firmwareCommand] },
+  { title: "Fleet", commands: [fleetCommand, siteCommand, cardCommand, rolloutCommand, updateCommand] },
+  { title: "Security", commands: [keyCommand, tokenCommand(exclusively(createDeviceToken)), grantCommand] },
   {
-    title: "Security",
-    commands: [keyCommand, tokenCommand, accessCommand, authorityCommand, recoveryKeyCommand],
+    title: "Run by systemd and hooks",
+    isHidden: true,
+    commands: [installerCommand, kubernetesHostCommand, hookCommand],
   },
-  { title: "Started by systemd", isHidden: true, commands: [installerCommand, kubernetesHostCommand] },
 ];
 
 export const COMMANDS: CommandGroup["subcommands"] = SECTIONS.flatMap(({ commands }) => commands);

@@ -24,7 +24,7 @@
 # credential). The value must be a file path. (TRIVET_KEY)
 #key:
 
-# Join token for a new node (see `trivet token create`). Prefer --token-file, because other users of
+# Join token for a new node (see `trivet token create --join`). Prefer --token-file, because other users of
 # this machine can see flags. The value must be only letters, digits, dashes and underscores.
 # (TRIVET_TOKEN)
 #token:
@@ -37,7 +37,7 @@
 # [::1]:4001 (port 0 to 65535, where 0 picks a free port). (TRIVET_HTTP)
 #http: 127.0.0.1:4001
 
-# Require an access token on the --http address too (see `trivet access`). The value must be one of
+# Require an access token on the --http address too (see `trivet token`). The value must be one of
 # on, off. (TRIVET_HTTP_TOKENS)
 #http-tokens: off
 
@@ -54,7 +54,7 @@
 # RuntimeDirectory). The value must be a path or "off". (TRIVET_SOCKET)
 #socket:
 
-# Site credentials file from `trivet fleet enrol`. Ignored once the cluster belongs to a fleet
+# Site credentials file from `trivet site create`. Ignored once the cluster belongs to a fleet
 # (systemd default: the trivet-site credential). The value must be a file path. (TRIVET_SITE_FILE)
 #site-file:
 
@@ -77,7 +77,7 @@
 # RuntimeDirectory). The value must be a path or "off". (TRIVET_APP_DIR)
 #app-dir:
 
-# URL of a file from `trivet channel publish`. The site checks it daily, and installs its releases,
+# URL of a file from `trivet update publish`. The site checks it daily, and installs its releases,
 # until a box sets this to `off`. The value must be an http:// or https:// URL, or "off".
 # (TRIVET_UPDATE_CHANNEL)
 #update-channel:
@@ -104,20 +104,20 @@
 # file path. (TRIVET_INSTALLER_SOCKET)
 #installer-socket: /run/trivet-update.sock
 
-# Network address for the HTTPS API. Clients need an access token (see `trivet access`). The value
+# Network address for the HTTPS API. Clients need an access token (see `trivet token`). The value
 # must be HOST:PORT, such as 127.0.0.1:4001 or [::1]:4001 (port 0 to 65535, where 0 picks a free
 # port), or "off". (TRIVET_HTTPS)
 #https:
 
 # PEM certificate file for --https, reloaded when it changes. If not set, the cluster's CA issues
-# one (see `trivet authority`). The value must be a file path. (TRIVET_HTTPS_CERT)
+# one (see `trivet key show --ca`). The value must be a file path. (TRIVET_HTTPS_CERT)
 #https-cert:
 
 # PEM private key file for --https-cert. The value must be a file path. (TRIVET_HTTPS_KEY)
 #https-key:
 
 # Address for the etcd v3 API. A loopback address (127.0.0.1:2379) is open to all local users. Any
-# other address requires TLS client certificates (see `trivet authority --client`). The value must
+# other address requires TLS client certificates (see `trivet key create --client`). The value must
 # be HOST:PORT, such as 127.0.0.1:4001 or [::1]:4001 (port 0 to 65535, where 0 picks a free port),
 # or "off". (TRIVET_ETCD)
 #etcd:

@@ -2,7 +2,7 @@
 #
 # docs/tutorial.md installs it at the sites of a fleet. On a cluster without a fleet, create its access token yourself:
 #
-#   trivet access create till --role writer | trivet kubectl create secret generic trivet-access-writer --from-file=token=/dev/stdin
+#   trivet token create till --role writer | trivet kubectl create secret generic trivet-access-writer --from-file=token=/dev/stdin
 #   trivet kubectl apply -f till.yaml
 #   curl -X PUT -d 250 http://ANY-BOX:30080/sales/receipt-1    # records a sale of 250 cents; safe to retry
 #   curl http://ANY-BOX:30080/sales                            # {"sales":1,"cents":250}

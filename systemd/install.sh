@@ -13,9 +13,9 @@ usage: install.sh [FLAGS]
 
 Install Trivet $version with Kubernetes on Debian 12 or 13, Raspberry Pi OS or Ubuntu 24.04. Run it as root.
 
-  --key FILE           the cluster key, from \`trivet key\`
-  --token TOKEN        instead of the key: a join token, from \`trivet token create\`
-  --site FILE          the site's credentials, from \`trivet fleet enrol\`
+  --key FILE           the cluster key, from \`trivet key create\`
+  --token TOKEN        instead of the key: a join token, from \`trivet token create --join\`
+  --site FILE          the site's credentials, from \`trivet site create\`
   --artifact-key FILE  the public key that verifies updates
   --no-kubernetes      install only the agent
   --from URL|DIR       where the release's files are (default: beside this script${release_url:+, or $release_url})
@@ -86,12 +86,12 @@ conflicts() {
 
 check_credentials() {
     [ -z "$key" ] || [ -z "$token" ] || refuse "Pass either --key or --token, not both."
-    [ -z "$key" ] || matches "$key" '([0-9a-fA-F]{64}|[A-Za-z0-9+/_-]{43}=?)\s*' || refuse "--key is not a cluster key. Create one with trivet key."
-    [ -z "$token" ] || matches "$token" 'trivet-[A-Za-z0-9_-]{40,}' || refuse "--token is not a join token. Create one with trivet token create."
-    [ -z "$site" ] || echo "$site" | grep -q '"identity":' || refuse "--site is not a site file from trivet fleet enrol."
+    [ -z "$key" ] || matches "$key" '([0-9a-fA-F]{64}|[A-Za-z0-9+/_-]{43}=?)\s*' || refuse "--key is not a cluster key. Create one with trivet key create."
+    [ -z "$token" ] || matches "$token" 'trivet-[A-Za-z0-9_-]{40,}' || refuse "--token is not a join token. Create one with trivet token create --join."
+    [ -z "$site" ] || echo "$site" | grep -q '"identity":' || refuse "--site is not a site file from trivet site create."
     [ -z "$artifact_key" ] || echo "$artifact_key" | grep -q 'BEGIN PUBLIC KEY' || refuse "--artifact-key is not a public key. Pass the .pem file."
     ! conflicts "$site" trivet-site ||
-        refuse "This box already has another site file. To replace the site's credentials, run trivet fleet join FILE."
+        refuse "This box already has another site file. To replace the site's credentials, run trivet site join FILE."
     ! conflicts "$key" trivet-key ||
         refuse "This box already has another cluster key. To keep that one, omit --key. To start afresh, run apt purge trivet, which deletes its data, and remove /etc/credstore/trivet-key."
 }

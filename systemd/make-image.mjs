@@ -310,7 +310,7 @@ function writeArtifact(directory, arch) {
   // A small board unpacks gzip several times faster than xz.
   run("gzip", flags.fast ? "-1" : "-6", slot);
   trivet(
-    ...["artifact", "build", artifact, `${slot}.gz`, "--kind", "system", "--compatible", arch],
+    ...["update", "create", artifact, `${slot}.gz`, "--kind", "system", "--compatible", arch],
     ...["--name", "system", "--version", `${VERSION}+${NUMBER}`, "--number", `${NUMBER}`],
     ...(flags.key === undefined ? [] : ["--key", flags.key]),
   );

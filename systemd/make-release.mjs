@@ -56,13 +56,13 @@ cpSync(join(import.meta.dirname, "Containerfile"), join(release, "Containerfile"
 
 const signing = process.env.TRIVET_ARTIFACT_KEY ? ["--key", process.env.TRIVET_ARTIFACT_KEY] : [];
 trivet(
-  "artifact",
-  "build",
+  "update",
+  "create",
   join(release, `trivet-${VERSION}.tvt`),
   join(release, `trivet_${VERSION}_all.deb`),
   ...signing,
 );
-if (signing.length > 0) process.stdout.write(trivet("channel", "publish", release, ...signing));
+if (signing.length > 0) process.stdout.write(trivet("update", "publish", release, ...signing));
 
 signRelease(release, key, flags.url);
 

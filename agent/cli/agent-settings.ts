@@ -142,7 +142,7 @@ export function readClusterKey(path: string): { readonly key: Uint8Array; readon
   try {
     const text = readFileSync(path, "latin1");
     const key = parseClusterKey(text);
-    const allowed = "a cluster key must be 32 bytes, in hex or base64. Generate one with `trivet key`";
+    const allowed = "a cluster key must be 32 bytes, in hex or base64. Generate one with `trivet key create`";
     if (key === undefined) return fail(`an invalid key (${text.trim().length} characters)`, allowed);
     return { key, isOpenToOthers: isOpenToOthers(statSync(path).mode) };
   } catch (error) {
@@ -159,7 +159,7 @@ function readJoinToken({ token, tokenFile }: Pick<Settings, "token" | "tokenFile
   if (token === null && tokenFile === null) return null;
   const [setting, source] = token === null ? ["token-file", `${tokenFile}`] : ["token", "--token"];
   const fail = (found: string): never => {
-    const allowed = "it must be a join token from `trivet token create`";
+    const allowed = "it must be a join token from `trivet token create --join`";
     throw new ConfigError([{ setting, source, found, allowed }]);
   };
   let text = token ?? "";

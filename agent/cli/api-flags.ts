@@ -23,7 +23,7 @@ export const API_FLAG: FlagSpec = {
     {
       name: "api-ca",
       placeholder: "FILE",
-      doc: "CA certificate for https, from `trivet authority` (TRIVET_API_CA; default Mozilla's CA list)",
+      doc: "CA certificate for https, from `trivet key show --ca` (TRIVET_API_CA; default Mozilla's CA list)",
     },
   ],
 };

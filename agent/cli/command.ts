@@ -12,10 +12,9 @@ export interface CommandGroup {
   readonly subcommands: readonly (Command | CommandGroup)[];
 }
 
-/** A runnable command. It may also have subcommands, as `trivet key` does, but they inherit nothing from it. */
-export interface Command
-  extends Omit<CommandGroup, "subcommands">,
-    Partial<Pick<CommandGroup, "subcommands">> {
+/** A runnable command. */
+export interface Command extends Omit<CommandGroup, "subcommands"> {
+  readonly subcommands?: never;
   /** The operands as shown in the help, such as `FILE [TABLE]`. Brackets mark an optional operand, and `...` a repeatable one. */
   readonly operands?: string;
   /** True if all arguments, including flags, are passed on to another program. */
@@ -79,11 +78,11 @@ export interface ParsedArguments {
 /** The command that a command line selects. */
 export interface Invocation {
   readonly command: Command | CommandGroup;
-  /** The command's full name, such as `trivet fleet enrol`. */
+  /** The command's full name, such as `trivet site create`. */
   readonly path: string;
   /** The arguments after the command's name. */
   readonly rest: readonly string[];
-  /** True if help was requested in place of a subcommand, as in `trivet help fleet enrol` or `trivet fleet --help`. */
+  /** True if help was requested in place of a subcommand, as in `trivet help site create` or `trivet fleet --help`. */
   readonly isHelp: boolean;
 }
 
@@ -132,12 +131,10 @@ export function findCommand(
 /** Throws a `UsageError` if a subcommand is expected but the next word is not one. */
 export function assertKnownCommand({ command, path, rest: [word] }: Invocation): void {
   if (command.subcommands === undefined || word === undefined) return;
-  if (word.startsWith("-")) {
-    if ("run" in command) return;
+  if (word.startsWith("-"))
     throw new UsageError(`put flags after the command: ${path} COMMAND ${word.split("=")[0]}`);
-  }
   const names = command.subcommands.map(({ name }) => name);
-  // An exact match one level down beats a similar name: `trivet remove` means `node remove`, not `recover`.
+  // An exact match one level down beats a similar name: a bare `remove` means `node remove`, not `recover`.
   const nested = command.subcommands
     .filter(({ subcommands }) => subcommands?.some(({ name }) => name === word))
     .map(({ name }) => `"${name} ${word}"`);
@@ -244,6 +241,12 @@ export function parseChoice<const Word extends string>(
   if (word === text) return word;
   const allowed = `${words.slice(0, -1).join(", ")} or ${words.at(-1)}`;
   throw new UsageError(`--${name}: found ${JSON.stringify(text)}, but it must be ${allowed}`);
+}
+
+/** Throws a `UsageError` if one of the flags `names` was given. `what` is the thing that they do not apply to, such as "a join token". */
+export function refuseFlags(args: ParsedArguments, names: readonly string[], what: string): void {
+  const given = names.find(args.has);
+  if (given !== undefined) throw new UsageError(`--${given} does not apply to ${what}`);
 }
 
 /** The command line is invalid. */

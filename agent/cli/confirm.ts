@@ -49,7 +49,7 @@ export async function askToType(what: string, noun: string, name: string): Promi
 export const LOCKED_OUT = `A new cluster key also brings a new CA. That locks out:
 - spare cards, key files and join tokens that were made before now
 - every kubeconfig from trivet kubeconfig, and every client certificate for etcd
-- devices and programs that trust the output of trivet authority, until they have the new one
+- devices and programs that trust the output of trivet key show --ca, until they have the new one
 Access tokens and grants keep working. A member that is switched off gets the new key when it returns.`;
 
 /** Tells the user whom a new cluster key will lock out, and then calls `confirm`. */

@@ -5,8 +5,13 @@ import { readTextFile } from "./read-text-file.ts";
 
 const PASSWORD_LENGTH_MIN = 8;
 
-/** The flags that `trivet access create` and `trivet fleet token` have in common. */
+/** The flags of `trivet token create` that describe a token for MQTT devices. */
 export const DEVICE_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "topics",
+    placeholder: "FILTER,...",
+    doc: "make the token one for MQTT devices: it works only on these topics, and not for the API",
+  },
   {
     name: "share",
     placeholder: "PERCENT",

@@ -129,7 +129,7 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
 }
 
 /** Formats a site's fleet state and problems. Returns no lines if the cluster is not in a fleet. */
-export function fleetLines(report: FleetReport | null): readonly string[] {
+function fleetLines(report: FleetReport | null): readonly string[] {
   if (report === null) return [];
   const { site, state, seen } = report;
   const versions = `version ${seen.fleet ?? "-"}${seen.site === null ? "" : `, site version ${seen.site}`}`;

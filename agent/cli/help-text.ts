@@ -28,22 +28,18 @@ export function helpText(sections: readonly HelpSection[], showsAll: boolean): s
       "",
     ]),
     "Each command has its own help: trivet help COMMAND",
-    ...(showsAll ? [] : ["To also list the commands that only systemd starts: trivet help --all"]),
+    ...(showsAll ? [] : ["To also list the commands that only systemd and hooks run: trivet help --all"]),
     "Exit codes: 0 success, 1 failure, 2 usage error, 78 configuration error.",
     "",
   ].join("\n");
 }
 
-/** Returns the output of `--help` for one command. `path` is its full name, such as `trivet fleet enrol`. */
+/** Returns the output of `--help` for one command. `path` is its full name, such as `trivet site create`. */
 export function commandHelpText(command: Command | CommandGroup, path: string): string {
   const { summary, subcommands = [] } = command;
   const { flags = [], examples = {} } = "run" in command ? command : {};
-  const usages = [
-    ...("run" in command ? [`${path} ${formatSynopsis(command)}`.trimEnd()] : []),
-    ...(subcommands.length > 0 ? [`${path} COMMAND [FLAGS]`] : []),
-  ];
   const paragraphs = [
-    usages.map((usage, nth) => `${nth === 0 ? "usage:" : "   or:"} ${usage}`),
+    [`usage: ${path} ${"run" in command ? formatSynopsis(command) : "COMMAND [FLAGS]"}`.trimEnd()],
     wrap(`${summary.charAt(0).toUpperCase()}${summary.slice(1)}.`, WIDTH),
     columns(subcommands.map(({ name, summary }) => [name, summary])),
     columns(withCompanions(flags).map((flag) => [formatFlag(flag), flag.doc])),
@@ -87,7 +83,7 @@ export function wrap(text: string, width: number): string[] {
   return lines;
 }
 
-/** Returns the `trivet completion` command. `commands` returns all commands of `trivet`, including this one. */
+/** Returns the `trivet completion` command. `commands` returns the commands to complete, including this one. */
 export function completionCommand(commands: () => CommandGroup["subcommands"]): CommandGroup {
   const shell = (name: string, preamble: string): Command => ({
     name,

@@ -191,7 +191,7 @@ export const PUBLIC_ERRORS = {
   "name-taken": refused(409),
   /** The node was started without a cluster key, so it runs alone and cannot admit other boxes. */
   "no-cluster-key": refused(409),
-  /** The request needs an access token and has none. `trivet access create` makes one. */
+  /** The request needs an access token and has none. `trivet token create` makes one. */
   "no-token": refused(401),
   /** The request needs admin access. Use a token with the `admin` role, or run the command on the box as root. */
   "not-operator": refused(403),
@@ -387,7 +387,7 @@ export const PUBLIC_ERRORS = {
   // Fleet and remote access
   /** The connection to an MQTT broker failed or was lost. */
   "broker-unreachable": FAILED,
-  /** The site file is not valid. `trivet fleet enrol` creates one. */
+  /** The site file is not valid. `trivet site create` creates one. */
   "enrolment-unusable": refused(400),
   /** The site does not accept the grant, which is a person's permission for remote access. The message gives the reason. */
   "grant-refused": refused(403),
@@ -468,7 +468,7 @@ const INTERNAL_ERRORS = {
   "document-refused": refused(409),
   /** A file could not be downloaded from its URL or from another box. */
   "download-failed": FAILED,
-  /** Another update is being installed on the box. `trivet firmware status` shows its progress. */
+  /** Another update is being installed on the box. `trivet update status` shows its progress. */
   "installation-running": { outcome: "not-done", http: 409 },
   /** The installer, which applies updates as root, does not respond. Check `systemctl status trivet-update.socket`. */
   "installer-unreachable": FAILED,

@@ -27,7 +27,7 @@ interface MaintenanceOptions
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
 }
 
-/** The routes behind `trivet logs`, `node hardware`, `doctor` and `restart`: what a person would otherwise log in for. */
+/** The routes behind `trivet logs`, `node show`, `doctor` and `node restart`: what a person would otherwise log in for. */
 export class Maintenance implements Service {
   readonly routes: readonly ServiceRoute[] = [
     { path: "/logs", roles: { GET: "reader" }, handle: () => ({ lines: this.#options.logLines }) },

@@ -121,10 +121,10 @@ process.stdout.write("Starting two shops and their head office...\n");
 const switches = { uplink: startUplink() };
 
 // Head office creates the fleet, enrols the shops, and tells them what to send. Its collector stores what arrives.
-writeFileSync(join(cwd, "trivet-key"), await trivet("key"), { mode: 0o600 });
+writeFileSync(join(cwd, "trivet-key"), await trivet("key", "create"), { mode: 0o600 });
 startBox(0, "--cluster=head-office", "--key=trivet-key");
 await trivet("fleet", "init", "shop", `--broker=mqtt://127.0.0.1:${UPLINK_PORT}`);
-await trivet("fleet", "enrol", "0421", "0007");
+await trivet("site", "create", "0421", "0007");
 const [, officeKey] = readFileSync(join(cwd, "secrets/collector.key.pem"), "utf8").split("\n");
 writeFileSync(
   join(cwd, "fleet.yaml"),

@@ -30,7 +30,7 @@ try {
   const holder = JSON.parse(await office.run("--site 0421 status --json")).node.name;
   const other = holder === "till-1" ? "till-2" : "till-1";
   const connect = async (node: string) => {
-    const output = office.start(lifetime, `fleet connect 0421 --node ${node}`);
+    const output = office.start(lifetime, `site connect 0421 --node ${node}`);
     const url = new URL(
       await until("the URL", DEADLINE_MS, async () => /^Dashboard +(\S+)/m.exec(output())?.[1] ?? null),
     );

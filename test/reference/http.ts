@@ -35,7 +35,7 @@ The agent serves the API in three places:
 - On the Unix socket \`/run/trivet/api.sock\`, root and the agent's user have full access.
 - On the address in the setting \`https\`, which is off by default, clients on the network need an access token.
 
-Create a token with \`trivet access create\`. Send it as \`Authorization: Bearer TOKEN\`, or as the password of basic authentication with any
+Create a token with \`trivet token create\`. Send it as \`Authorization: Bearer TOKEN\`, or as the password of basic authentication with any
 user name. Each route needs a *role*, and each role includes the ones above it in this table:
 
 ${markdownTable(

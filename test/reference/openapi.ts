@@ -45,7 +45,7 @@ function render(): string {
         bearer: {
           type: "http",
           scheme: "bearer",
-          description: "An access token from `trivet access create`.",
+          description: "An access token from `trivet token create`.",
         },
         basic: {
           type: "http",

@@ -19,7 +19,7 @@ export const agentCommand: Command = {
     "trivet agent --key trivet-key --mqtt 0.0.0.0:8883 --peer mqtts://shop-1:8883":
       "forms a cluster with nodes on other machines that have the same key",
     "trivet agent --token-file /etc/trivet.token --mqtt 0.0.0.0:8883":
-      "joins an existing cluster with a token from `trivet token create`",
+      "joins an existing cluster with a token from `trivet token create --join`",
     "TRIVET_DATA=/srv/trivet trivet agent":
       "every flag has an environment variable; the flag takes precedence",
   },

@@ -65,7 +65,7 @@ export const installerCommand: Command = {
   name: "installer",
   summary: "run firmware hooks for signed artifacts, as root; systemd starts it",
   flags: Object.values(FLAGS),
-  examples: { "trivet firmware install app-12.tvt": "sends an artifact to the installer" },
+  examples: { "trivet update install app-12.tvt": "sends an artifact to the installer" },
   async run(args) {
     const { logger, signal } = startHelper();
     const directory = await NodeDirectory.open(args.text("state") ?? "/var/lib/trivet-firmware");

@@ -1,11 +1,11 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { copyFile, open, readFile, rm, writeFile } from "node:fs/promises";
+import { copyFile, open, readFile, rm } from "node:fs/promises";
 import { constants } from "node:os";
 import { basename, dirname, join } from "node:path";
 import { dump } from "js-yaml";
 import { systemErrorCode } from "../../platform/files/directory.ts";
-import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import {
   ADMIN_KUBECONFIG,
   createHostServer,
@@ -25,16 +25,7 @@ import { IMAGES_DIRECTORY, PORTS } from "../../services/kubernetes/box-layout.ts
 import { apiServerUrls, type BoxSpec, parseBoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { callHost } from "../../services/kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../services/kubernetes/installation.ts";
-import { callAgent } from "../api-client.ts";
-import { API_FLAG } from "../api-flags.ts";
-import {
-  type Command,
-  type CommandGroup,
-  type ParsedArguments,
-  parseChoice,
-  UsageError,
-} from "../command.ts";
-import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
+import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
 import { DAYS_FLAG, readExpiryMs } from "./key.ts";
 
@@ -152,58 +143,6 @@ export const imageCommand: CommandGroup = {
   name: "image",
   summary: "load container images into Kubernetes without a registry",
   subcommands: [importImages],
-};
-
-const exportKey: Command = {
-  name: "export",
-  summary: "write the recovery key to a new file; keep that file off the boxes",
-  operands: "FILE",
-  flags: [DATA_FLAG, API_FLAG],
-  examples: { "trivet recovery-key export recovery.key": "fails if the file already exists" },
-  async run(args) {
-    const key = String((await callRecoveryKey(args, "export"))["key"]);
-    await writeFile(args.operand, key, { flag: "wx", mode: 0o600, flush: true });
-    // Import the new file right away. This proves that the file is complete, and clears the status warning that asks for an export.
-    await sendKey(args);
-    process.stdout.write(
-      `Wrote the recovery key to ${args.operand}. Move that file to a safe place off the boxes.\n`,
-    );
-  },
-};
-
-const importKey: Command = {
-  name: "import",
-  summary: "add another cluster's recovery key, so that the Secrets of its backups can be read",
-  operands: "FILE",
-  flags: [DATA_FLAG, API_FLAG],
-  async run(args) {
-    await sendKey(args);
-    process.stdout.write(
-      "Imported the recovery key. If it is new to the cluster, the API servers now restart.\n",
-    );
-  },
-};
-
-async function sendKey(args: ParsedArguments): Promise<void> {
-  const key = await readFile(args.operand, "utf8");
-  await callRecoveryKey(args, "import", key);
-}
-
-/** Rejects with `command-failed` if the agent does not run Kubernetes, and so lacks these routes. */
-function callRecoveryKey(args: ParsedArguments, action: "export" | "import", body?: string) {
-  return callAgent(apisForAdmin(args), `/kubernetes/recovery-key/${action}`, undefined, body).catch(
-    (cause: unknown) => {
-      if (!isTrivetError(cause, "not-found")) throw cause;
-      const message = "Kubernetes is disabled on this box. Only a site that runs it has a recovery key.";
-      throw new TrivetError("command-failed", message, { cause });
-    },
-  );
-}
-
-export const recoveryKeyCommand: CommandGroup = {
-  name: "recovery-key",
-  summary: "export or import the key that decrypts the Kubernetes Secrets in backups",
-  subcommands: [exportKey, importKey],
 };
 
 /** `fdName` must match the `FileDescriptorName` in `systemd/kubernetes/units/trivet-kubernetes.socket`. */

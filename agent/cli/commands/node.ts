@@ -2,8 +2,9 @@ import { type NodeSummary, partOf } from "../../core/membership/view/node-summar
 import { describeBytes } from "../../core/placement/score.ts";
 import { printable } from "../../platform/text.ts";
 import { alignedRight, drawTable } from "../../platform/text-table.ts";
+import type { RunningAgent } from "../../services/maintenance.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
-import { API_FLAG, type ApiAddress, ONE_API_FLAG } from "../api-flags.ts";
+import { API_FLAG, type ApiAddress, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import {
   type Command,
@@ -14,8 +15,9 @@ import {
   UsageError,
 } from "../command.ts";
 import { confirmNewKey, followNewKey, YES_FLAG } from "../confirm.ts";
+import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { hardwareCommand } from "./logs.ts";
+import { waitUntil } from "./status.ts";
 
 const COLUMNS = [
   "NAME",
@@ -72,6 +74,60 @@ function oneApi(args: ParsedArguments, which: string): readonly ApiAddress[] {
   return apis;
 }
 
+const HARDWARE_MS = 40_000;
+
+const show: Command = {
+  name: "show",
+  summary: "show a box's model, CPU, memory, temperature, battery and file systems",
+  flags: [JSON_FLAG, ONE_API_FLAG],
+  async run(args) {
+    const parts = await fetchHardware(args);
+    const rows = Object.entries(parts).map(([part, found]) => [part, `${found ?? "-"}`].map(printable));
+    printResult(args, parts, drawTable(["PART", "FOUND"], rows).join("\n"));
+  },
+  tabulate: async (args) => ({
+    columns: ["PART", "FOUND"],
+    values: Object.entries(await fetchHardware(args)),
+  }),
+};
+
+async function fetchHardware(args: ParsedArguments): Promise<Readonly<Record<string, unknown>>> {
+  return parseResponse(await getApi(resolveApis(args), "/hardware", HARDWARE_MS));
+}
+
+const TIMEOUT = durationFlag({
+  name: "timeout",
+  doc: "how long to wait for the agent to return",
+  default: "3m",
+});
+
+const restart: Command = {
+  name: "restart",
+  summary: "restart the agent of a box, and wait until it is back",
+  operands: "NODE",
+  flags: [TIMEOUT, JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: { "trivet --site 0421 node restart till-2": "a leader hands over first, so no write fails" },
+  async run(args) {
+    const [apis, timeoutMs] = [apisForAdmin(args), TIMEOUT.readMs(args)];
+    const { id, epoch } = await callAgent(
+      apis,
+      "/agents/restart",
+      undefined,
+      JSON.stringify({ node: args.operand }),
+    );
+    await waitUntil(args.operand, timeoutMs, async () => {
+      const { agents } = parseResponse<{ readonly agents: readonly RunningAgent[] }>(
+        await getApi(apis, "/agents"),
+        "agents",
+      );
+      return agents.some((each) => each.id === id && each.epoch !== epoch)
+        ? null
+        : "Its agent has not come back.";
+    });
+    printResult(args, { restarted: id }, `The agent of ${args.operand} has restarted.`);
+  },
+};
+
 const transfer: Command = {
   name: "transfer",
   summary: "transfer leadership to this node",
@@ -101,11 +157,11 @@ const leave: Command = {
 
 const IF_STOLEN = [
   "Its disk still holds all data written so far and every secret it used.",
-  "In a fleet, that includes the site's key and broker password. To replace them, run `trivet fleet stolen SITE BOX` in the fleet's directory.",
+  "In a fleet, that includes the site's key and broker password. To replace them, run `trivet site rekey SITE --stolen BOX` in the fleet's directory.",
 ].join("\n");
 
 const IF_KEPT =
-  "Its card still has the cluster key, so destroy the card.\nIf you cannot find the box, treat it as stolen: run `trivet key rotate`, or in a fleet, `trivet fleet stolen SITE BOX`.";
+  "Its card still has the cluster key, so destroy the card.\nIf you cannot find the box, treat it as stolen: run `trivet key rotate`, or in a fleet, `trivet site rekey SITE --stolen BOX`.";
 
 const remove: Command = {
   name: "remove",
@@ -138,8 +194,8 @@ const remove: Command = {
 
 export const nodeCommand: CommandGroup = {
   name: "node",
-  summary: "list the nodes, show a box's hardware, transfer leadership, or remove a node",
-  subcommands: [list, hardwareCommand, transfer, leave, remove],
+  summary: "list, inspect, restart or remove nodes, or transfer leadership",
+  subcommands: [list, show, restart, transfer, leave, remove],
 };
 
 function withWarning(text: string, { warning }: Readonly<Record<string, unknown>>): string {

@@ -1,27 +1,22 @@
-import { readFile, stat } from "node:fs/promises";
+import { stat } from "node:fs/promises";
 import { pause, systemClock } from "../../platform/clock.ts";
-import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { hashFile } from "../../services/fleet/artifact.ts";
 import { listPresent } from "../../services/fleet/artifact-policy.ts";
 import { ID_BYTES, isTransaction, type Transaction } from "../../services/update/transaction.ts";
 import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "../api-client.ts";
-import { API_FLAG, type ApiAddress, anonymousApi, resolveApis } from "../api-flags.ts";
+import { type ApiAddress, anonymousApi } from "../api-flags.ts";
 import {
   type Command,
-  type CommandGroup,
   EXIT_CODE,
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
-  printLines,
   printResult,
   UsageError,
 } from "../command.ts";
-import { durationFlag } from "../duration-flag.ts";
 import { uploadFile } from "../transfer.ts";
-import { findBroken, listWorking, takeBaseline } from "../verify/baseline.ts";
 
 const SOCKET = "/run/trivet-firmware.sock";
 /** systemd starts the installer on demand and at a low priority, so a busy box may take this long to respond. */
@@ -42,12 +37,12 @@ const SOCKET_FLAG: FlagSpec = {
   doc: `the installer's socket, which only root can use (default ${SOCKET})`,
 };
 
-const install: Command = {
+export const installCommand: Command = {
   name: "install",
   summary: "install a signed artifact on this box",
   operands: "ARTIFACT",
   flags: [SOCKET_FLAG, JSON_FLAG],
-  examples: { "trivet firmware install app-12.tvt": "waits until the installation has succeeded or failed" },
+  examples: { "trivet update install app-12.tvt": "waits until the installation has succeeded or failed" },
   async run(args) {
     const installer = installerOf(args);
     const { id } = await send(installer, args.operand);
@@ -57,9 +52,9 @@ const install: Command = {
   },
 };
 
-const status: Command = {
+export const installStatusCommand: Command = {
   name: "status",
-  summary: "show the state of the latest installation, even after a reboot",
+  summary: "show the state of this box's latest installation, even after a reboot",
   flags: [SOCKET_FLAG, JSON_FLAG],
   async run(args) {
     const transaction = await fetchTransaction(installerOf(args));
@@ -70,75 +65,6 @@ const status: Command = {
       `${describe(transaction)}\nInstalled: ${installed.join(", ") || "nothing"}`,
     );
   },
-};
-
-const working: Command = {
-  name: "working",
-  isRemote: false,
-  summary: "list the parts of this box that work; a hook runs this before an update",
-  flags: [
-    { name: "save", placeholder: "FILE", doc: "also write a file for trivet firmware verify" },
-    API_FLAG,
-  ],
-  async run(args) {
-    const [baseline, path] = [await takeBaseline(resolveApis(args)), args.text("save")];
-    if (path !== undefined) await replaceFileAt(path, JSON.stringify(baseline));
-    printLines(listWorking(baseline));
-  },
-};
-
-const STEADY = durationFlag({
-  name: "steady",
-  doc: "how long everything must work without interruption",
-  default: "2m",
-  minMs: 0,
-});
-const DEADLINE = durationFlag({
-  name: "deadline",
-  doc: "how long everything may take to start working",
-  default: "10m",
-});
-
-const verify: Command = {
-  name: "verify",
-  isRemote: false,
-  summary:
-    "check that the parts in a file from `working --save` still work; a hook runs this after an update",
-  operands: "FILE",
-  flags: [
-    {
-      name: "unit",
-      placeholder: "PATTERN",
-      isList: true,
-      doc: "a systemd unit that must work too; repeatable",
-    },
-    STEADY,
-    DEADLINE,
-    API_FLAG,
-  ],
-  async run(args) {
-    const baseline = await readFile(args.operand, "utf8")
-      .then(JSON.parse)
-      .catch(() => null);
-    if (!baseline?.parts)
-      throw new UsageError(`${args.operand} is not a file from trivet firmware working --save`);
-    const broken = await findBroken({
-      baseline,
-      apis: resolveApis(args),
-      newUnits: args.list("unit"),
-      steadyMs: STEADY.readMs(args),
-      deadlineMs: DEADLINE.readMs(args),
-    });
-    if (broken.length === 0) return EXIT_CODE.done;
-    process.stderr.write(`no longer working: ${broken.join(", ")}\n`);
-    return EXIT_CODE.failed;
-  },
-};
-
-export const firmwareCommand: CommandGroup = {
-  name: "firmware",
-  summary: "install a signed update on this box, or show its progress",
-  subcommands: [install, status, working, verify],
 };
 
 function installerOf(args: ParsedArguments): ApiAddress {

@@ -30,7 +30,7 @@ export const devCommand: Command = {
     {
       name: "site",
       placeholder: "FILE",
-      doc: "run as a fleet site, using a site file from `trivet fleet enrol`; each site has its own data directory",
+      doc: "run as a fleet site, using a site file from `trivet site create`; each site has its own data directory",
     },
     {
       name: "kubernetes",

@@ -124,7 +124,7 @@ function findConflicts(
     return problems;
 
   // The agent will use a provisional key, which no other node or client knows.
-  const getKey = "Create one with `trivet key` and pass it with --key, or use a join token";
+  const getKey = "Create one with `trivet key create` and pass it with --key, or use a join token";
   const needsKey = `only loopback addresses (127.0.0.1, [::1], localhost) are allowed without a cluster key. ${getKey}`;
   for (const key of ["mqtt", "https", "etcd", "deviceMqtt"] as const) {
     const host = settings[key]?.host;

@@ -130,7 +130,7 @@ export const SETTINGS = {
     isSecret: true,
     kind: optionalWord,
     defaultOf: () => null,
-    doc: "join token for a new node (see `trivet token create`). Prefer --token-file, because other users of this machine can see flags",
+    doc: "join token for a new node (see `trivet token create --join`). Prefer --token-file, because other users of this machine can see flags",
   },
   tokenFile: {
     name: "token-file",
@@ -148,7 +148,7 @@ export const SETTINGS = {
     name: "http-tokens",
     kind: choice(["on", "off"]),
     defaultOf: (): "on" | "off" => "off",
-    doc: "require an access token on the --http address too (see `trivet access`)",
+    doc: "require an access token on the --http address too (see `trivet token`)",
   },
   httpAdmin: {
     name: "http-admin",
@@ -174,7 +174,7 @@ export const SETTINGS = {
     name: "site-file",
     kind: optionalFile,
     defaultOf: ({ siteCredential }) => siteCredential ?? null,
-    doc: "site credentials file from `trivet fleet enrol`. Ignored once the cluster belongs to a fleet (systemd default: the trivet-site credential)",
+    doc: "site credentials file from `trivet site create`. Ignored once the cluster belongs to a fleet (systemd default: the trivet-site credential)",
   },
   fleetKeepaliveS: {
     name: "fleet-keepalive",
@@ -209,7 +209,7 @@ export const SETTINGS = {
     remote: "live",
     kind: optionalWebUrl,
     defaultOf: (): string | null => null,
-    doc: "URL of a file from `trivet channel publish`. The site checks it daily, and installs its releases, until a box sets this to `off`",
+    doc: "URL of a file from `trivet update publish`. The site checks it daily, and installs its releases, until a box sets this to `off`",
   },
   updateWindow: {
     name: "update-window",
@@ -249,13 +249,13 @@ export const SETTINGS = {
     remote: "restart",
     kind: optionalListenAddress,
     defaultOf: (): HostPort | null => null,
-    doc: "network address for the HTTPS API. Clients need an access token (see `trivet access`)",
+    doc: "network address for the HTTPS API. Clients need an access token (see `trivet token`)",
   },
   httpsCert: {
     name: "https-cert",
     kind: optionalFile,
     defaultOf: (): string | null => null,
-    doc: "PEM certificate file for --https, reloaded when it changes. If not set, the cluster's CA issues one (see `trivet authority`)",
+    doc: "PEM certificate file for --https, reloaded when it changes. If not set, the cluster's CA issues one (see `trivet key show --ca`)",
   },
   httpsKey: {
     name: "https-key",
@@ -267,7 +267,7 @@ export const SETTINGS = {
     name: "etcd",
     kind: optionalListenAddress,
     defaultOf: (): HostPort | null => null,
-    doc: "address for the etcd v3 API. A loopback address (127.0.0.1:2379) is open to all local users. Any other address requires TLS client certificates (see `trivet authority --client`)",
+    doc: "address for the etcd v3 API. A loopback address (127.0.0.1:2379) is open to all local users. Any other address requires TLS client certificates (see `trivet key create --client`)",
   },
   etcdSocket: {
     name: "etcd-socket",

@@ -176,7 +176,7 @@ export function warnOfOtherClusters(
     if (sinceMs == null || clock.nowMs() - sinceMs < STAY_MS) continue;
     seenMs.set(cluster, null);
     const message =
-      "Another cluster has the same name. Both can keep running. To merge them, stop the nodes of one and empty their data directories, which loses that cluster's data. A single node can instead rejoin with a token from `trivet token create`.";
+      "Another cluster has the same name. Both can keep running. To merge them, stop the nodes of one and empty their data directories, which loses that cluster's data. A single node can instead rejoin with a token from `trivet token create --join`.";
     logger.log("warn", message, { node: nodeId, cluster });
   }
 }

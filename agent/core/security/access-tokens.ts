@@ -161,10 +161,7 @@ export class AccessTokens {
     if (topics?.every(isTopicFilter) === false)
       throw new TrivetError("bad-parameter", "The topics must be MQTT filters, such as fridge/#.");
     if (passwordHash !== undefined && !(topics && isPasswordHash(passwordHash)))
-      throw new TrivetError(
-        "bad-parameter",
-        "A password needs topics, and a hash from trivet access create.",
-      );
+      throw new TrivetError("bad-parameter", "A password needs topics, and a hash from trivet token create.");
     if ((await this.list()).filter((other) => other.name !== name).length >= TOKENS_MAX)
       throw new TrivetError(
         "too-many-tokens",

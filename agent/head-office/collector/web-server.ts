@@ -50,7 +50,7 @@ export async function serveWeb(address: string, args: ParsedArguments, served: S
   const token = readToken(args);
   if (token === null && !isLoopbackHost(listen.host))
     throw new UsageError(
-      `--http ${address} is not on loopback, so it needs --token-file FILE. To make a token, run: trivet key > secrets/page.token`,
+      `--http ${address} is not on loopback, so it needs --token-file FILE. To make a token, run: trivet key create > secrets/page.token`,
     );
   // One request at a time uses the database, so that no number of readers can hold up the sites' batches.
   const turns = new Semaphore(1);

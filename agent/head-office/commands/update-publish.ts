@@ -1,6 +1,6 @@
 import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
-import { type Command, type CommandGroup, JSON_FLAG, printResult, UsageError } from "../../cli/command.ts";
+import { type Command, JSON_FLAG, printResult, UsageError } from "../../cli/command.ts";
 import { durationFlag } from "../../cli/duration-flag.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { parseJsonObject } from "../../platform/codec.ts";
@@ -19,9 +19,10 @@ const EXPIRES = durationFlag({
   default: "90d",
 });
 
-const publish: Command = {
+export const publishCommand: Command = {
   name: "publish",
-  summary: "sign a channel file that offers the newest artifacts in a directory",
+  summary:
+    "offer the newest artifacts in a directory to sites that follow its URL, by signing a channel file",
   operands: "DIR",
   flags: [
     KEY,
@@ -31,7 +32,7 @@ const publish: Command = {
     JSON_FLAG,
   ],
   examples: {
-    "trivet channel publish www --key artifact.key":
+    "trivet update publish www --key artifact.key":
       "writes www/stable.json; serve the directory with any web server",
   },
   async run(args) {
@@ -55,12 +56,6 @@ const publish: Command = {
   },
 };
 
-export const channelCommand: CommandGroup = {
-  name: "channel",
-  summary: "offer updates to sites that follow a URL",
-  subcommands: [publish],
-};
-
 /** Offers the releases of `newest` to `share` percent of the sites. The others keep the releases that `before` offered to all sites. */
 function limitToShare(
   newest: ChannelDocument,
@@ -81,7 +76,7 @@ async function listDirectory(directory: string): Promise<readonly Listed[]> {
     if (name.endsWith(".tvt"))
       artifacts.push(await listArtifact(join(directory, name), encodeURIComponent(name)));
   if (artifacts.length === 0)
-    throw new UsageError(`${directory} has no artifacts (*.tvt). Create them with trivet artifact build`);
+    throw new UsageError(`${directory} has no artifacts (*.tvt). Create them with trivet update create`);
   const kubernetes = artifacts.filter(({ manifest }) => manifest.name === KUBERNETES_PACKAGE);
   if (new Set(kubernetes.map(({ manifest }) => minorOf(manifest.version))).size > 1)
     throw new UsageError(

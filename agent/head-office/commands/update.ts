@@ -6,6 +6,7 @@ import {
   type ParsedArguments,
   printResult,
 } from "../../cli/command.ts";
+import { installCommand, installStatusCommand } from "../../cli/commands/update.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import {
   type OpenArtifact,
@@ -13,38 +14,52 @@ import {
   verifyFiles,
   writeArtifact,
 } from "../../services/fleet/artifact.ts";
-import { idOfKey, parseTrustedKey, verifySigned } from "../../services/fleet/signature.ts";
+import { parseTrustedKey, verifySigned } from "../../services/fleet/signature.ts";
 import { BUILD_FLAGS, buildFromFiles, describeBuild, signed } from "../fleet/build-artifact.ts";
-import { artifactKeyFlag, makeKey } from "../fleet/secrets.ts";
+import { exclusively } from "../fleet/fleet-file.ts";
+import { ARTIFACT_KEY, add, deploy, ENTRY_FLAGS } from "../fleet/install.ts";
+import { artifactKeyFlag, FLEET_KEY } from "../fleet/secrets.ts";
+import { BROKER_FLAGS } from "../fleet/with-broker.ts";
+import { RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
+import { publishCommand } from "./update-publish.ts";
 
 const KEY = artifactKeyFlag();
 
-const keygen: Command = {
-  name: "keygen",
-  summary: "create a key pair for signing artifacts",
-  operands: "KEY",
-  flags: [JSON_FLAG],
+const deployCommand: Command = {
+  name: "deploy",
+  summary: "roll out software: build and sign an artifact, publish it in steps, and watch the sites",
+  operands: "FILE...",
+  flags: [
+    ...ENTRY_FLAGS,
+    FLEET_KEY,
+    ARTIFACT_KEY,
+    {
+      name: "window",
+      placeholder: "WINDOW",
+      doc: 'set the update window, such as "02:00-05:00 Europe/Vienna" or always',
+    },
+    ...STEP_FLAGS,
+    ...RUN_FLAGS,
+    SKIP,
+    ...BUILD_FLAGS,
+    ...BROKER_FLAGS,
+  ],
   examples: {
-    "trivet artifact keygen artifact.key":
-      "writes the private key artifact.key and the public key artifact.key.pem",
+    "trivet update deploy trivet_0.4.0_all.deb --pilots 0007":
+      "updates site 0007 first, and stops if a box has to roll back",
   },
-  async run(args) {
-    const path = args.operand;
-    const keyId = idOfKey(await makeKey(path));
-    const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem into /etc/trivet/artifact-keys/ on the boxes.`;
-    printResult(args, { keyId }, text);
-  },
+  run: deploy,
 };
 
-const build: Command = {
-  name: "build",
+const createCommand: Command = {
+  name: "create",
   summary: "pack files into an artifact",
   operands: "ARTIFACT FILE...",
   flags: [...BUILD_FLAGS, { ...KEY, doc: `${KEY.doc}. Without a key, the artifact is unsigned` }, JSON_FLAG],
   examples: {
-    "trivet artifact build app-12.tvt app_12_arm64.deb --name app --version 12 --key artifact.key":
+    "trivet update create app-12.tvt app_12_arm64.deb --name app --version 12 --key artifact.key":
       "packs and signs a Debian package",
-    "trivet artifact build menu-31.tvt menu.yaml images.tar --name menu --version 31 --key artifact.key":
+    "trivet update create menu-31.tvt menu.yaml images.tar --name menu --version 31 --key artifact.key":
       "packs Kubernetes manifests and their images as a workload",
   },
   async run(args) {
@@ -55,14 +70,13 @@ const build: Command = {
   },
 };
 
-const sign: Command = {
+const signCommand: Command = {
   name: "sign",
   summary: "add a signature to an artifact",
   operands: "ARTIFACT",
   flags: [KEY, JSON_FLAG],
   examples: {
-    "trivet artifact sign app-12.tvt --key artifact.key":
-      "signs it, and keeps signatures made with other keys",
+    "trivet update sign app-12.tvt --key artifact.key": "signs it, and keeps signatures made with other keys",
   },
   async run(args) {
     await writeArtifact(args.operand, signed(await open(args.operand), KEY.read(args)));
@@ -70,39 +84,60 @@ const sign: Command = {
   },
 };
 
-const verify: Command = {
-  name: "verify",
-  summary: "check an artifact's signature and checksums",
+const showCommand: Command = {
+  name: "show",
+  summary: "list an artifact's files and signatures, and with --key verify them",
   operands: "ARTIFACT",
-  flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the public key" }, JSON_FLAG],
+  flags: [
+    { name: "key", placeholder: "FILE", doc: "the public key; without it, nothing is verified" },
+    JSON_FLAG,
+  ],
   examples: {
-    "trivet artifact verify app-12.tvt --key artifact.key.pem":
+    "trivet update show app-12.tvt --key artifact.key.pem":
       "fails if the artifact is corrupt, or not signed with this key",
   },
   async run(args) {
-    const artifact = await open(args.operand);
-    const keyPath = args.text("key") ?? "";
-    verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [
-      parseTrustedKey(readTextFile(keyPath), keyPath),
-    ]);
-    await verifyFiles(artifact);
+    const keyPath = args.text("key");
+    if (keyPath !== undefined) await verify(await open(args.operand), keyPath);
     return printManifest(args);
   },
 };
 
-const inspect: Command = {
-  name: "inspect",
-  summary: "list an artifact's files and signatures without verifying them",
+const addCommand: Command = {
+  name: "add",
+  summary: "write an artifact's entry into a document",
   operands: "ARTIFACT",
-  flags: [JSON_FLAG],
-  run: printManifest,
+  flags: [
+    ...ENTRY_FLAGS,
+    { name: "document", placeholder: "FILE", doc: "the document to edit (default fleet.yaml)" },
+    JSON_FLAG,
+  ],
+  examples: {
+    "trivet update add menu-31.tvt": "edits fleet.yaml, and publishes nothing",
+  },
+  run: exclusively(add),
 };
 
-export const artifactCommand: CommandGroup = {
-  name: "artifact",
-  summary: "pack, sign and inspect updates for boxes",
-  subcommands: [keygen, build, sign, verify, inspect],
+export const updateCommand: CommandGroup = {
+  name: "update",
+  summary: "pack and sign software, and install it on a fleet or on this box",
+  subcommands: [
+    deployCommand,
+    createCommand,
+    signCommand,
+    showCommand,
+    addCommand,
+    publishCommand,
+    installCommand,
+    installStatusCommand,
+  ],
 };
+
+async function verify(artifact: OpenArtifact, keyPath: string): Promise<void> {
+  const key = parseTrustedKey(readTextFile(keyPath), keyPath);
+  verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [key]);
+  await verifyFiles(artifact);
+}
 
 async function printManifest(args: ParsedArguments): Promise<void> {
   const { manifest, signatures } = await open(args.operand);

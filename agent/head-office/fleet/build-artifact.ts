@@ -167,7 +167,7 @@ export async function listArtifact(path: string, from: string): Promise<Listed> 
   const artifact = await openArtifact(createReadStream(path));
   const { manifest, signatures } = artifact;
   if (signatures.length === 0)
-    throw new UsageError(`${path} is not signed, so boxes would reject it. Run trivet artifact sign`);
+    throw new UsageError(`${path} is not signed, so boxes would reject it. Run trivet update sign`);
   await verifyFiles(artifact);
   return { manifest, entry: { from, sha256: await hashFile(path), bytes, version: manifest.version } };
 }

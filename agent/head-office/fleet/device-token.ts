@@ -1,30 +1,8 @@
-import {
-  type FlagSpec,
-  type ParsedArguments,
-  parseChoice,
-  printResult,
-  UsageError,
-} from "../../cli/command.ts";
-import { DEVICE_FLAGS, readDeviceFlags } from "../../cli/device-flags.ts";
+import { type ParsedArguments, parseChoice, printResult, UsageError } from "../../cli/command.ts";
+import { readDeviceFlags } from "../../cli/device-flags.ts";
 import { hashAccessToken, newAccessToken, parseTokenName } from "../../core/security/access-tokens.ts";
 import { DEVICE_ROLES } from "../../services/fleet/document/fleet-document.ts";
 import { DOCUMENT_FILE, editDocument } from "./document-file.ts";
-
-export const TOKEN_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "topics",
-    placeholder: "FILTER,...",
-    isRequired: true,
-    doc: "the MQTT topics that the token allows",
-  },
-  {
-    name: "role",
-    placeholder: DEVICE_ROLES.join("|"),
-    doc: "a reader may subscribe, and a writer may also publish (default reader)",
-  },
-  ...DEVICE_FLAGS,
-  { name: "document", placeholder: "FILE", doc: `the document to edit (default ${DOCUMENT_FILE})` },
-];
 
 /** Creates a token for MQTT devices, writes its hash into a document file, and prints the token. With a password, there is no token. */
 export async function createDeviceToken(args: ParsedArguments): Promise<void> {

@@ -98,7 +98,7 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
     if (sites.indexOf(site) < nth) throw new UsageError(`Site ${site} is listed twice`);
     if (Object.hasOwn(fleet.sites, site))
       throw new UsageError(
-        `Site ${site} is already enrolled. To issue new credentials, run trivet fleet rekey ${site}`,
+        `Site ${site} is already enrolled. To issue new credentials, run trivet site rekey ${site}`,
       );
   }
 }
@@ -109,7 +109,7 @@ export async function rekey(args: ParsedArguments): Promise<void> {
   const lines = [
     `Wrote ${file} with a new key. Reports signed with the old key are now ignored. Next steps:`,
     ...steps,
-    `- Plug in a box with a card from trivet card --site ${site}. Or copy the file to a box of the site, and run trivet fleet join ${site}.site there.`,
+    `- Plug in a box with a card from trivet card --site ${site}. Or copy the file to a box of the site, and run trivet site join ${site}.site there.`,
     "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
   ];
   printResult(args, { site, file, passwordFile }, lines.join("\n"));

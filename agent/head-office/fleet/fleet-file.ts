@@ -41,7 +41,7 @@ interface EnrolledSite {
   readonly replaced?: readonly ReplacedKey[];
   /** Absent if the site uses the fleet's default broker. */
   readonly broker?: string;
-  /** The names of the `enrol` flags that the site needs to connect. Their values may be secret, so they are not stored. */
+  /** The names of the `site create` flags that the site needs to connect. Their values may be secret, so they are not stored. */
   readonly flags?: readonly string[];
 }
 
@@ -101,7 +101,7 @@ async function lockFleet(): ReturnType<typeof lockDirectory> {
   }
   throw new TrivetError(
     "command-failed",
-    "Another trivet fleet command is still running in this directory. Nothing was changed. Try again later.",
+    "Another command is still running in this directory. Nothing was changed. Try again later.",
   );
 }
 

@@ -39,7 +39,7 @@ import { parseSitesFlag, withBroker } from "./with-broker.ts";
 
 /** A grant must fit into a tunnel's `Hello`, where its quotes are escaped. */
 const SITES_BYTES_MAX = 32 * 1024;
-/** Sites report at most once in ten seconds by themselves, so `revoke` polls them. A box passes a list on to the others within seconds. */
+/** Sites report at most once in ten seconds by themselves, so `grant revoke` polls them. A box passes a list on to the others within seconds. */
 const CONFIRM = { polls: 4, pauseMs: 2_000 };
 const LOGIN_PURPOSE = ["broker password"] as const;
 
@@ -59,7 +59,7 @@ export const GRANT_FLAGS: readonly FlagSpec[] = [
   {
     name: "key",
     placeholder: "FILE",
-    doc: `the person's public key, from trivet fleet keygen (default: your own key, ${OWN_KEY})`,
+    doc: `the person's public key, from trivet key create --signing (default: your own key, ${OWN_KEY})`,
   },
   {
     name: "role",
@@ -86,7 +86,7 @@ export async function grant(args: ParsedArguments): Promise<void> {
     throw new UsageError(`${OWN_KEY} is the key of ${own.name}. Pass the public key of ${name} with --key`);
   if (fleet.grants.some((each) => each.name === name && each.keyId !== idOfKey(key) && isValid(each)))
     throw new UsageError(
-      `${name} has a grant for another key. Choose another name, or run trivet fleet revoke ${name} first`,
+      `${name} has a grant for another key. Choose another name, or run trivet grant revoke ${name} first`,
     );
   // A renewal must not widen a grant by leaving out a flag.
   const before = fleet.grants.findLast((each) => each.name === name);
@@ -173,7 +173,7 @@ export interface Person {
 export function readPerson(fleet: Fleet): Person {
   const key = parseSigningKey(readTextFile(OWN_KEY), OWN_KEY);
   const file = GRANT_FILE.tryDecode(Buffer.from(readTextFile(OWN_GRANT)));
-  if (file === null) throw new UsageError(`${OWN_GRANT} is not a file from trivet fleet grant`);
+  if (file === null) throw new UsageError(`${OWN_GRANT} is not a file from trivet grant create`);
   const grant = openGrant(file.grant, parseTrustedKey(fleet.grantKey, FLEET_FILE));
   if (grant.keyId !== idOfKey(key))
     throw new UsageError(`${OWN_GRANT} is a grant for another key than ${OWN_KEY}`);

@@ -3,6 +3,7 @@ import { mkdir, rm, writeFile } from "node:fs/promises";
 import { isIP } from "node:net";
 import { join } from "node:path";
 import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { writeSigningKey } from "../../cli/commands/key.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
@@ -18,7 +19,6 @@ import {
   COLLECTOR_KEY,
   FLEET_KEY,
   GRANT_KEY,
-  makeKey,
   newPassword,
   OFFICE_USERS,
   OWN_GRANT,
@@ -80,13 +80,16 @@ export async function init(args: ParsedArguments): Promise<void> {
   const created = [...directories, ...[DOCUMENT_FILE, SCHEMA_FILE].filter((path) => !existsSync(path))];
   try {
     for (const directory of directories) await makePrivateDirectory(directory);
-    const operators = [publicPem(await makeKey(FLEET_KEY.defaultPath))];
-    await makeKey(artifactKeyFlag().defaultPath);
-    const collector = formatKeyLine(await makeKey(COLLECTOR_KEY.defaultPath));
+    const operators = [publicPem(await writeSigningKey(FLEET_KEY.defaultPath))];
+    await writeSigningKey(artifactKeyFlag().defaultPath);
+    const collector = formatKeyLine(await writeSigningKey(COLLECTOR_KEY.defaultPath));
     const servers = hasServer ? await writeServer(name, where, await makeLogins()) : where;
     if (created.includes(DOCUMENT_FILE)) await replaceFileAt(DOCUMENT_FILE, firstDocument(name, collector));
     await writeEditorSchema();
-    const keys = { key: await makeKey(OWN_KEY), grantKey: await makeKey(GRANT_KEY.defaultPath) };
+    const keys = {
+      key: await writeSigningKey(OWN_KEY),
+      grantKey: await writeSigningKey(GRANT_KEY.defaultPath),
+    };
     const person = plainName.parse(process.env["USER"] ?? process.env["USERNAME"]) ?? "owner";
     const terms = { name: person, role: "admin", sites: null, lifeMs: FIRST_GRANT_MS } as const;
     const grants = [await issueGrant({ fleet: name, hasServer }, terms, keys, OWN_GRANT)];
@@ -165,6 +168,6 @@ function describeFleet(name: string, host: string | null): string {
     `  ${SECRETS}/     keys and passwords: keep them private, and back them up`,
     ...server,
     ...start,
-    "To add sites, run trivet fleet enrol SITE...",
+    "To add sites, run trivet site create SITE...",
   ].join("\n");
 }

@@ -73,12 +73,12 @@ export async function add(args: ParsedArguments): Promise<void> {
   printResult(
     args,
     entry,
-    `Added ${manifest.name} ${manifest.version} to ${path}.${upload} To roll it out, run trivet fleet prepare.`,
+    `Added ${manifest.name} ${manifest.version} to ${path}.${upload} To roll it out, run trivet rollout create.`,
   );
 }
 
 /** Rolls out an artifact by adding it to the published document. Builds the artifact first if needed. Resolves with the exit code. */
-export async function install(args: ParsedArguments): Promise<number> {
+export async function deploy(args: ParsedArguments): Promise<number> {
   // Check all flags first, because the build may take a long time.
   const [shares, window] = [parseShares(args), args.text("window")];
   if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
@@ -104,7 +104,7 @@ export async function install(args: ParsedArguments): Promise<number> {
   };
   const { before, rollout, summary } = await exclusively(() => withBroker(args, prepare))(args).catch(
     async (error: unknown) => {
-      // Delete the artifact that was just built. Otherwise `trivet channel publish` on this directory would offer it to the sites.
+      // Delete the artifact that was just built. Otherwise `trivet update publish` on this directory would offer it to the sites.
       if (!isBuilt) await rm(path);
       throw error;
     },
@@ -116,7 +116,7 @@ export async function install(args: ParsedArguments): Promise<number> {
       : `The sites will download ${path} from ${withoutLogin(listed.entry.from)}. They wait until it is there.`,
   );
   log(
-    `${summary}\nIf this command is interrupted, continue with: trivet fleet rollout ${file}${flags.join("")}`,
+    `${summary}\nIf this command is interrupted, continue with: trivet rollout run ${file}${flags.join("")}`,
   );
   const code = await rollOut(args, file);
   const outcome = code === EXIT_CODE.failed ? rollout.undo : lastStepOf(rollout);

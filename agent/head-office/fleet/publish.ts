@@ -103,7 +103,7 @@ export async function seal(args: ParsedArguments): Promise<void> {
   printResult(args, value, `{ sealed: ${value.sealed} }`);
 }
 
-/** Signs a rollout's steps and writes them to `PATH.rollout`, so that `trivet fleet rollout` can publish them without the key. */
+/** Signs a rollout's steps and writes them to `PATH.rollout`, so that `trivet rollout run` can publish them without the key. */
 export async function prepare(args: ParsedArguments): Promise<void> {
   const path = args.operand || DOCUMENT_FILE;
   const shares = parseShares(args);
@@ -121,7 +121,7 @@ export async function prepare(args: ParsedArguments): Promise<void> {
     printResult(
       args,
       { file },
-      `${shown}\n${summary}\nTo start, run trivet fleet rollout ${file}, here or on a machine without the key.`,
+      `${shown}\n${summary}\nTo start, run trivet rollout run ${file}, here or on a machine without the key.`,
     );
   });
 }

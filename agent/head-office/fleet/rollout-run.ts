@@ -299,7 +299,7 @@ function showProgress(text: string): void {
 function stalled(why: string): TrivetError {
   return new TrivetError(
     "command-failed",
-    `${why}, so the rollout has stopped.\nRun it again when the sites are ready, exclude them with --skip, or run trivet fleet undo.`,
+    `${why}, so the rollout has stopped.\nRun it again when the sites are ready, exclude them with --skip, or run trivet rollout undo.`,
   );
 }
 
@@ -364,7 +364,7 @@ export async function undo(args: ParsedArguments): Promise<number> {
     : readdirSync(".").filter((name) => name.endsWith(".rollout"));
   if (only === undefined || others.length > 0)
     throw new UsageError(
-      "Specify the rollout: trivet fleet undo FILE.rollout. To revert trivet fleet publish, publish the previous file with --replace",
+      "Specify the rollout: trivet rollout undo FILE.rollout. To revert trivet fleet publish, publish the previous file with --replace",
     );
   const run = loadRun(only, args);
   return withBroker(args, async (broker) => {
@@ -381,7 +381,7 @@ export async function undo(args: ParsedArguments): Promise<number> {
 function loadRun(path: string, args: ParsedArguments): RolloutRun {
   const rollout = parseRollout(readTextFile(path));
   if (rollout === null)
-    throw new UsageError(`${path} is not a rollout file. Create one with trivet fleet prepare`);
+    throw new UsageError(`${path} is not a rollout file. Create one with trivet rollout create`);
   const fleet = knownFleet();
   if (rollout.fleet !== fleet.fleet)
     throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is for ${fleet.fleet}`);

@@ -129,8 +129,8 @@ export function assertFinished({ rollout }: FleetDocument): void {
   if (rollout === undefined) return;
   const lines = [
     `The rollout ${rollout.file} is unfinished. Nothing was published. End that rollout first:`,
-    `- To finish it: trivet fleet rollout ${rollout.file}`,
-    `- To revert it: trivet fleet undo ${rollout.file}`,
+    `- To finish it: trivet rollout run ${rollout.file}`,
+    `- To revert it: trivet rollout undo ${rollout.file}`,
     "- To revert it without that file: trivet fleet get > before.yaml && trivet fleet publish before.yaml",
   ];
   throw new TrivetError("conflict", lines.join("\n"));

@@ -1,6 +1,6 @@
-import { generateKeyPairSync, type KeyObject, randomBytes } from "node:crypto";
+import { type KeyObject, randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
-import { appendFile, writeFile } from "node:fs/promises";
+import { appendFile } from "node:fs/promises";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseSigningKey } from "../../services/fleet/signature.ts";
@@ -56,17 +56,6 @@ export const COLLECTOR_KEY = keyFlag("key", "collector.key", "the collector's ke
 /** Returns the flag for the key that signs software. Its name is `key` unless the command also takes the fleet's key. */
 export function artifactKeyFlag(name: "key" | "artifact-key" = "key"): KeyFlag {
   return keyFlag(name, "artifact.key", "the key that signs artifacts");
-}
-
-/** Writes a new Ed25519 key to `path`, and its public key to `PATH.pem`. Resolves with the private key. Never overwrites a private key. */
-export async function makeKey(path: string): Promise<KeyObject> {
-  if (existsSync(path))
-    throw new UsageError(`${path} already exists. Move it away first, or choose another name`);
-  const { privateKey, publicKey } = generateKeyPairSync("ed25519");
-  const pem = privateKey.export({ type: "pkcs8", format: "pem" });
-  await writeFile(path, pem, { flag: "wx", mode: SECRET_MODE, flush: true });
-  await writeFile(`${path}.pem`, publicKey.export({ type: "spki", format: "pem" }));
-  return privateKey;
 }
 
 export function newPassword(): string {

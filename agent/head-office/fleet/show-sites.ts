@@ -1,14 +1,11 @@
-import { getApi, parseResponse } from "../../cli/api-client.ts";
-import { resolveApis } from "../../cli/api-flags.ts";
 import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
-import { describeSoftware, fleetLines } from "../../cli/format-status.ts";
+import { describeSoftware } from "../../cli/format-status.ts";
 import { installedEntryOf } from "../../cli/troubleshooting.ts";
 import { count } from "../../platform/count.ts";
 import { printable } from "../../platform/text.ts";
 import { drawTable } from "../../platform/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
-import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { keyIdsOf, knownSite } from "./fleet-file.ts";
 import { Resender } from "./resender.ts";
@@ -186,11 +183,4 @@ function formatSummary(sites: readonly SiteStatus[], newest: number | undefined)
 function showProgress(responded: number, online: number): void {
   const text = responded === online ? "" : `${responded} of ${online} sites have responded`;
   process.stderr.write(`\r\x1b[K${text}`);
-}
-
-export async function showOwn(args: ParsedArguments): Promise<void> {
-  const response = await getApi(resolveApis(args), "/fleet");
-  const { report = null } = parseResponse<{ readonly report?: FleetReport | null }>(response);
-  const lines = report === null ? ["This site is not part of a fleet."] : fleetLines(report);
-  printResult(args, report, lines.join("\n"));
 }

@@ -35,7 +35,7 @@ export function readSigners(args: ParsedArguments, fleet: Fleet, wanted: FleetDo
     );
   if (isRotation && known.includes(id))
     throw new UsageError(
-      `--new-key: ${path} has been revoked. Create a new key with trivet fleet keygen FILE`,
+      `--new-key: ${path} has been revoked. Create a new key with trivet key create --signing FILE`,
     );
   if (isRotation && wanted.site !== undefined)
     throw new UsageError(
@@ -67,7 +67,7 @@ export function nextVersion(inFile: number, published: number, isRotation: boole
   if (highest < Number.MAX_SAFE_INTEGER) return Math.max(Math.floor(Date.now() / 1_000), highest + 1);
   throw new TrivetError(
     "conflict",
-    `The published version, ${highest}, is the highest possible. If you did not publish it, your key was stolen.\nTo reset the version, run trivet fleet keygen new.key, then publish the fleet-wide document with --new-key new.key.`,
+    `The published version, ${highest}, is the highest possible. If you did not publish it, your key was stolen.\nTo reset the version, run trivet key create --signing new.key, then publish the fleet-wide document with --new-key new.key.`,
   );
 }
 

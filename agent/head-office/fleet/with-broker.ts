@@ -1,7 +1,7 @@
 import { createPrivateKey, createPublicKey, type KeyObject, X509Certificate } from "node:crypto";
 import { existsSync } from "node:fs";
 import { readAuthorities } from "../../cli/agent-settings.ts";
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { type FlagSpec, JSON_FLAG, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { BrokerAccess } from "../../services/fleet/broker-stream.ts";
@@ -33,6 +33,9 @@ export const LOGIN_FLAGS: readonly FlagSpec[] = [
   CLIENT_KEY,
   { name: "proxy", placeholder: "URL", doc: "the HTTP proxy to connect through" },
 ];
+
+/** The flags of a command that logs in to the broker and prints a result. */
+export const BROKER_FLAGS: readonly FlagSpec[] = [...LOGIN_FLAGS, JSON_FLAG];
 
 export type BrokerAction<T> = (broker: FleetBroker, fleet: Fleet) => Promise<T>;
 
@@ -87,7 +90,7 @@ export function parseSiteBroker(url: string, args: ParsedArguments): string {
   const { broker, login } = parseBrokerFlag(url);
   if (login !== null)
     throw new UsageError(
-      "Remove USER:PASSWORD@ from --broker. A site logs in with its id and the password from trivet fleet enrol --password-file",
+      "Remove USER:PASSWORD@ from --broker. A site logs in with its id and the password from trivet site create --password-file",
     );
   if ((args.has("client-cert") || args.has("broker-ca")) && !/^(mqtts|wss):/.test(broker))
     throw new UsageError("--client-cert and --broker-ca need a broker with TLS: mqtts:// or wss://");

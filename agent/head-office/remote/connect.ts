@@ -43,7 +43,7 @@ export function connect(args: ParsedArguments): Promise<void> {
       () => site.open("kubernetes"),
       async (kubeconfig) => {
         const { grant } = client.person;
-        const proxyCommand = `trivet fleet connect ${name} --ssh %h`;
+        const proxyCommand = `trivet site connect ${name} --ssh %h`;
         const lines = [
           `Connected to site ${name} as ${grant.name} (${grant.role}). Press Ctrl-C to disconnect.`,
           "",
@@ -77,7 +77,7 @@ async function serveApi(site: Site): Promise<string> {
     if (isSameSecret(parseAuthorization(headers.authorization) ?? linked ?? "", token))
       forward(site, incoming, outgoing).catch((error: unknown) => fail(outgoing, 502, error));
     else
-      fail(outgoing, 401, new TrivetError("no-token", "Open the URL that trivet fleet connect has printed."));
+      fail(outgoing, 401, new TrivetError("no-token", "Open the URL that trivet site connect has printed."));
   });
   return `${formatUrl("http", LOOPBACK.host, await listenOn(server, LOOPBACK, "--site"))}/?token=${token}`;
 }

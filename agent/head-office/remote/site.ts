@@ -75,7 +75,7 @@ export class Site implements RemoteSite {
         "command-failed",
         `The site has sent an earlier key, which is in ${path}.old. A box with a stale card may be posing as the site. If the site really uses that key, delete it from that file, and try again.`,
       );
-    // A thief can pose as the site until `fleet stolen` has run, so the present key must stay available.
+    // A thief can pose as the site until `site rekey --stolen` has run, so the present key must stay available.
     await retireClusterKey(this.name);
     await replaceFileAt(path, `${key}\n`, SECRET_MODE);
     return true;

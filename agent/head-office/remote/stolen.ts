@@ -17,7 +17,7 @@ import { fetchClusterKey } from "./site.ts";
 
 /** Disables a site's credentials, and makes new ones for its next card. It needs no answer from the site. */
 export async function stolen(args: ParsedArguments): Promise<void> {
-  const [site = "", ...boxes] = args.operands;
+  const [site, boxes] = [args.operand, args.list("stolen").flatMap((names) => names.split(","))];
   const invalid = boxes.find((name) => plainName.parse(name) === undefined);
   if (invalid !== undefined)
     throw new UsageError(`${JSON.stringify(invalid)} is not the name of a box: ${plainName.allowed}`);

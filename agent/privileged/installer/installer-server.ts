@@ -42,7 +42,7 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
     if (kind === "workload")
       throw new TrivetError(
         "refused",
-        `${name} is a workload. Publish it with trivet fleet install, or in a channel.`,
+        `${name} is a workload. Publish it with trivet update deploy, or in a channel.`,
       );
     const caller = { who, ...claimedUser(request.headers), from: "socket" };
     logger.log("audit", "Audit: request accepted.", { ...caller, what: `install ${name} ${version}`, keyId });

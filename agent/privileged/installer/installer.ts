@@ -119,7 +119,7 @@ export class Installer {
     if (running !== null && running.step !== "end")
       throw new TrivetError(
         "installation-running",
-        `${running.manifest.name} ${running.manifest.version} is being installed (${running.step}). Wait for it to finish: see trivet firmware status.`,
+        `${running.manifest.name} ${running.manifest.version} is being installed (${running.step}). Wait for it to finish: see trivet update status.`,
       );
     const installed = running?.installed ?? {};
     if (request.isUnattended) checkOrder(manifest, installed[manifest.name]);

@@ -79,7 +79,7 @@ export class Logins {
     demand(
       token !== null,
       password?.length ? "badPassword" : "notAuthorized",
-      "Log in with a token or a password from `trivet access create` or `trivet fleet token`.",
+      "Log in with a token or a password from `trivet token create`.",
     );
     const { name, role, topics = null, share = DEFAULT_SHARE } = token;
     demand(includesRole(role, "reader"), "notAuthorized", "The token needs the role reader or writer.");

@@ -21,7 +21,7 @@ type Signed = "artifact" | "channel" | "document" | "grant" | "order" | "report"
 export const SIGNATURES_MAX = 8;
 
 export interface Signature {
-  /** The id of the signing key, as printed by `trivet artifact keygen`. */
+  /** The id of the signing key, as printed by `trivet key create --signing`. */
   readonly keyId: string;
   readonly signature: Uint8Array;
 }
@@ -128,7 +128,7 @@ export function openJson(
   return { ...found, keyId: verifySigned(what, found.signed, found.signatures, trusted) };
 }
 
-/** Parses a private key from `trivet artifact keygen` or `openssl genpkey -algorithm ed25519`. `path` is used only in errors. */
+/** Parses a private key from `trivet key create --signing` or `openssl genpkey -algorithm ed25519`. `path` is used only in errors. */
 export function parseSigningKey(pem: string, path: string): KeyObject {
   return parseKey(() => createPrivateKey(pem), path, "private");
 }
@@ -155,7 +155,7 @@ function parseKey(parse: () => KeyObject, path: string, kind: string): KeyObject
     if (key.asymmetricKeyType === "ed25519") return key;
     throw new Error(`the key type is ${key.asymmetricKeyType}`);
   } catch (cause) {
-    const message = `${path} is not an Ed25519 ${kind} key in PEM format (${messageOf(cause)}). Create one with trivet fleet keygen or trivet artifact keygen.`;
+    const message = `${path} is not an Ed25519 ${kind} key in PEM format (${messageOf(cause)}). Create one with trivet key create --signing FILE.`;
     throw new TrivetError("refused", message, { cause });
   }
 }

@@ -198,7 +198,7 @@ t.test("a site uses the fleet's topics as mqtt.md says, and its report has the f
 
   await call("GET /fleet");
   await trivet("fleet", "init", "shop", "--broker", mosquitto.url);
-  await trivet("fleet", "enrol", "0421");
+  await trivet("site", "create", "0421");
   const to = formatKeyLine(createPrivateKey(await readFile(join(cwd, "secrets/collector.key"))));
   // JSON is valid YAML.
   await writeFile(

@@ -52,14 +52,14 @@ t.test("a site and its head office", async (t) => {
   });
   t.teardown(() => mosquitto.end());
   const as = (user: string) => ["--broker", mosquitto.url.replace("//", `//${user}:pw@`)];
-  const fleet = (args: readonly string[], input = "") =>
-    runTrivet(["fleet", ...args], { cwd: desk, input, timeoutMs: DEADLINE_MS });
-  await fleet(["init", "shop", "--broker", mosquitto.url, "--broker-ca", "tls.crt"]);
-  for (const site of ["0421", "0007"]) await fleet(["enrol", site, "--password-file", "password"]);
+  const trivet = (args: readonly string[], input = "") =>
+    runTrivet(args, { cwd: desk, input, timeoutMs: DEADLINE_MS });
+  await trivet(["fleet", "init", "shop", "--broker", mosquitto.url, "--broker-ca", "tls.crt"]);
+  for (const site of ["0421", "0007"]) await trivet(["site", "create", site, "--password-file", "password"]);
   const [, to = ""] = (await readFile(join(desk, "secrets/collector.key.pem"), "utf8")).split("\n");
   const publish = async (document: object) => {
     await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...document }));
-    return fleet(["publish", "shop.yaml", "--replace", ...as("operator")]);
+    return trivet(["fleet", "publish", "shop.yaml", "--replace", ...as("operator")]);
   };
   const document = {
     settings: { capture: ["sale"], "stream-limit": 2 * 2 ** 20 },
@@ -345,8 +345,8 @@ t.test("a site and its head office", async (t) => {
         ) || null,
     );
     t.match(lines(), /"topic":"\$lost","text":".*count\\":1}/);
-    const { stdout } = await fleet(
-      ["seal", "0421", "--json"],
+    const { stdout } = await trivet(
+      ["fleet", "seal", "0421", "--json"],
       `http://key:secret@127.0.0.1:${metricsPort}/bucket`,
     );
     const recipient = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
@@ -371,12 +371,14 @@ t.test("a site and its head office", async (t) => {
       const count = () => box.lines.filter((line) => line.includes("Applied the fleet documents")).length;
       const before = count();
       await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...content }));
-      t.match(await fleet(["publish", "shop.yaml", ...keys, "--replace", ...as("operator")]), { code: 0 });
+      t.match(await trivet(["fleet", "publish", "shop.yaml", ...keys, "--replace", ...as("operator")]), {
+        code: 0,
+      });
       await until("the site applies it", WAIT_MS, async () => count() > before || null);
     };
     const own = { site: "0421", send: { ...document.send, topics: ["oven"] } };
     await apply(own);
-    await fleet(["keygen", "new.key"]);
+    await trivet(["key", "create", "--signing", "new.key"]);
     await apply(document, "--new-key", "new.key");
     const [device] = await RawClient.connect({ port: devicePorts[site.agents.indexOf(box)] ?? 0 });
     device.send(publishOf("oven", "warm", { qos: 0 }), publishOf("oven", "hot"), publishOf("fridge/3", "4"));

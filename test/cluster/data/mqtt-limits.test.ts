@@ -93,7 +93,7 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
 
   await t.test("a token gets only its share of the deliveries", async (t) => {
     const password = Buffer.from(
-      await operate(agent, "access", "create", "echo", "--share", "2", "--topics", "echo"),
+      await operate(agent, "token", "create", "echo", "--share", "2", "--topics", "echo"),
     );
     const [echo, other, publisher] = [
       await enter({ username: "any", password }),
@@ -131,7 +131,7 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
       const login = async (name: string) => ({
         username: name,
         password: Buffer.from(
-          await operate(agent, "access", "create", name, "--role", "writer", "--share", "1"),
+          await operate(agent, "token", "create", name, "--role", "writer", "--share", "1"),
         ),
       });
       const [camera, scale] = [await login("camera"), await login("scale")];

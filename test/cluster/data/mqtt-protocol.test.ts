@@ -262,7 +262,7 @@ t.test("the MQTT listener of one box", async (t) => {
 
   await t.test("tokens", async (t) => {
     const create = async (...args: readonly string[]) =>
-      Buffer.from(await operate(agent, "access", "create", ...args));
+      Buffer.from(await operate(agent, "token", "create", ...args));
     const [fridge, screen] = [
       await create("fridge", "--role", "writer", "--topics", "fridge/#"),
       await create("screen"),
@@ -289,7 +289,7 @@ t.test("the MQTT listener of one box", async (t) => {
       200,
       "a limited token does not work for the API",
     );
-    await operate(agent, "access", "revoke", "fridge");
+    await operate(agent, "token", "revoke", "fridge");
     t.match(await device.next(), { cmd: "disconnect", reasonCode: 0x87 });
     const lan = Object.values(networkInterfaces())
       .flat()
@@ -301,7 +301,10 @@ t.test("the MQTT listener of one box", async (t) => {
   });
 
   await t.test("TLS and WebSocket, on the same port", async (t) => {
-    const [reader, ca] = [await subscribed("ways/+"), await trivet("authority", "--data", agent.directory)];
+    const [reader, ca] = [
+      await subscribed("ways/+"),
+      await trivet("key", "show", "--ca", "--data", agent.directory),
+    ];
     for (const scheme of ["mqtt", "mqtts", "ws", "wss"]) {
       const client = await connectAsync(`${scheme}://localhost:${port}`, {
         ca,
@@ -328,7 +331,7 @@ t.test("the MQTT listener of one box", async (t) => {
   });
 
   await t.test("mosquitto_pub and mosquitto_sub", async (t) => {
-    await writeFile(join(desk, "ca.pem"), await trivet("authority", "--data", agent.directory));
+    await writeFile(join(desk, "ca.pem"), await trivet("key", "show", "--ca", "--data", agent.directory));
     for (const version of ["311", "5"]) {
       const common = ["-p", `${port}`, "-V", version, "-t", `real/${version}`];
       const subscribe = (...more: readonly string[]) =>
@@ -416,7 +419,7 @@ t.test("the MQTT listener of one box", async (t) => {
   });
 
   await t.test("a subscriber that does not read holds up nobody, and is told what it has lost", async (t) => {
-    const password = Buffer.from(await operate(agent, "access", "create", "bulk", "--topics", "bulk"));
+    const password = Buffer.from(await operate(agent, "token", "create", "bulk", "--topics", "bulk"));
     const [stuck, healthy] = [
       await subscribed("bulk", { clientId: "stuck", clean: false, username: "any", password }),
       await subscribed("bulk"),

@@ -64,7 +64,7 @@ t.test("shared subscriptions and large packets on three boxes", async (t) => {
     );
 
   await t.test("a restricted token cannot take the work of another", async (t) => {
-    const password = await operate(first, "access", "create", "thief", "--topics", "#");
+    const password = await operate(first, "token", "create", "thief", "--topics", "#");
     const [thief, cook] = [
       await work(first, "$share/g/safe", { username: "any", password }),
       await work(first, "$share/g/safe"),

@@ -32,7 +32,7 @@ t.test("ordinary device software", async (t) => {
   const agent = await cluster.untilLed();
   const desk = t.testdir();
   const createToken = (name: string, ...flags: readonly string[]) =>
-    operate(agent, "access", "create", name, ...flags);
+    operate(agent, "token", "create", name, ...flags);
   const mosquittoSub = async (at: number, topic: string, ...more: readonly string[]): Promise<string> =>
     (await run("mosquitto_sub", ["-p", `${at}`, "-t", topic, "-W", "60", "-C", "1", ...more])).stdout.trim();
 
@@ -78,7 +78,7 @@ t.test("ordinary device software", async (t) => {
     await operate(agent, "backup", join(desk, "backup.db"));
     t.notMatch(`${await readFile(join(desk, "backup.db"))}${agent.lines}`, "grüner");
     const plug = await connectDevice(t, port, { username: "plug", password: "grüner tee" });
-    await operate(agent, "access", "revoke", "plug");
+    await operate(agent, "token", "revoke", "plug");
     await until("the device is disconnected", DEADLINE_MS, async () => !plug.connected || null);
     await t.rejects(publish("plug", "grüner tee"), /bad user name or password/);
   });

@@ -139,9 +139,9 @@ t.test(
     await until("rclone listens", DEADLINE_MS, () => fetch(`http://127.0.0.1:${port}`).catch(() => null));
     const recipient = await newKey(join(desk, "backup.key"));
     const proxyLog = await startProxy(t, desk, proxyPort);
-    const fleet = (line: string) => runTrivet(["fleet", ...line.split(" ")], { cwd: desk });
-    await fleet(`init shop --broker mqtt://127.0.0.1:${nobody}`);
-    await fleet(`enrol 0421 --proxy http://me:open@127.0.0.1:${proxyPort}`);
+    const trivet = (line: string) => runTrivet(line.split(" "), { cwd: desk });
+    await trivet(`fleet init shop --broker mqtt://127.0.0.1:${nobody}`);
+    await trivet(`site create 0421 --proxy http://me:open@127.0.0.1:${proxyPort}`);
     const start = async (secret: string, ...flags: readonly string[]) => {
       const to = `http://shop:${encodeURIComponent(secret)}@127.0.0.1:${port}/bucket/0421`;
       const cluster = await TestCluster.start(1, [

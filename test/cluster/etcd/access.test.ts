@@ -37,12 +37,12 @@ t.test("the etcd API on the network and on a unix socket", async (t) => {
   const urls = agents.map((agent) => `https://${HOST}:${portOf(agent)}`);
   const [, url = ""] = urls;
   const save = async (file: string, ...args: readonly string[]): Promise<string> => {
-    const { stdout } = await runTrivet(["authority", "--data", agents[0].directory, ...args]);
+    const { stdout } = await runTrivet(["key", ...args, "--data", agents[0].directory]);
     await writeFile(join(directory, file), stdout);
     return stdout;
   };
-  const ca = await save("shop.pem");
-  const ana = await save("ana.pem", "--client", "ana");
+  const ca = await save("shop.pem", "show", "--ca");
+  const ana = await save("ana.pem", "create", "--client", "ana");
   const files = [
     `--cacert=${directory}/shop.pem`,
     `--cert=${directory}/ana.pem`,
@@ -89,7 +89,7 @@ t.test("the etcd API on the network and on a unix socket", async (t) => {
 
   await t.test("a client cannot impersonate a node", async (t) => {
     const { node } = await agents[0].status();
-    const posing = new X509Certificate(await save("posing.pem", "--client", node.id));
+    const posing = new X509Certificate(await save("posing.pem", "create", "--client", node.id));
     t.equal(new Authority(clusterKey, "shop").authenticate(posing), null, "at a member's broker");
     t.notOk(posing.verify(new X509Certificate(ca).publicKey), "at a site broker, or towards other clients");
   });
@@ -111,8 +111,8 @@ t.test("the etcd API on the network and on a unix socket", async (t) => {
     await untilOneKey(agents, inUse + 1);
     t.equal(await watch.ended, "cut");
     await t.rejects(connectAs(ana).put("a"), /cut/);
-    await save("shop.pem");
-    await save("ana.pem", "--client", "ana");
+    await save("shop.pem", "show", "--ca");
+    await save("ana.pem", "create", "--client", "ana");
     t.equal(await etcdctl("put", "greeting", "again"), "OK");
   });
 });

@@ -16,20 +16,27 @@ t.test("a fleet's document defines tokens for devices", async (t) => {
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
   const cwd = t.testdir();
-  const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
+  const trivet = (...args: readonly string[]) => runTrivet(args, { cwd });
   const edit = async (from: string | RegExp, to: string): Promise<void> =>
     writeFile(join(cwd, "fleet.yaml"), (await readFile(join(cwd, "fleet.yaml"), "utf8")).replace(from, to));
-  await fleet("init", "shop", "--broker", mosquitto.url);
-  await fleet("enrol", "0421");
-  const token = (await fleet("token", "fridges", "--role", "writer", "--topics", "fridge/#")).stdout.trim();
+  await trivet("fleet", "init", "shop", "--broker", mosquitto.url);
+  await trivet("site", "create", "0421");
+  const token = (
+    await trivet("token", "create", "fridges", "--device", "--role", "writer", "--topics", "fridge/#")
+  ).stdout.trim();
   t.notMatch(await readFile(join(cwd, "fleet.yaml"), "utf8"), token.split(".").at(-1));
-  t.match(await fleet("token", "fridges", "--topics", "#"), { code: 2, stderr: /already has a token/ });
-  t.match(await fleet("token", "boss", "--topics", "#", "--role", "admin"), { code: 2 });
-  t.match(await fleet("token", "bad", "--topics", "a/#/b"), {
+  t.match(await trivet("token", "create", "fridges", "--device", "--topics", "#"), {
+    code: 2,
+    stderr: /already has a token/,
+  });
+  t.match(await trivet("token", "create", "boss", "--device", "--topics", "#", "--role", "admin"), {
+    code: 2,
+  });
+  t.match(await trivet("token", "create", "bad", "--device", "--topics", "a/#/b"), {
     code: 1,
     stderr: /topics\[0\]` must be an MQTT topic/,
   });
-  t.match(await fleet("publish"), { code: 0, stdout: /tokens\/fridges/ });
+  t.match(await trivet("fleet", "publish"), { code: 0, stdout: /tokens\/fridges/ });
 
   const flags = ["--site-file", join(cwd, "secrets/0421.site"), "--device-mqtt", `127.0.0.1:${devicePort}`];
   const site = await TestCluster.start(1, [...flags, "--https", `127.0.0.1:${httpsPort}`]);
@@ -58,8 +65,8 @@ t.test("a fleet's document defines tokens for devices", async (t) => {
   });
 
   await t.test("a box lists the token, and says where to revoke it", async (t) => {
-    t.match(await operate(agent, "access", "list"), /fridges.*writer, only on fridge\/#/);
-    await t.rejects(operate(agent, "access", "revoke", "fridges"), /publish them without it/);
+    t.match(await operate(agent, "token", "list"), /fridges.*writer, only on fridge\/#/);
+    await t.rejects(operate(agent, "token", "revoke", "fridges"), /publish them without it/);
   });
 
   await t.test("after a restart, the device is never told that its password is wrong", async (t) => {
@@ -77,12 +84,12 @@ t.test("a fleet's document defines tokens for devices", async (t) => {
 
   await t.test("a device loses what the document takes away, also while it is connected", async (t) => {
     await edit("role: writer", "role: reader");
-    await fleet("publish");
+    await trivet("fleet", "publish");
     await untilClosed(fridge);
     fridge = await connect();
     await t.rejects(fridge.publishAsync("fridge/1/celsius", "4", { qos: 1 }), /Not authorized/);
     await edit(/^tokens:\n(?: .*\n)*/m, "");
-    await fleet("publish");
+    await trivet("fleet", "publish");
     await untilClosed(fridge);
     await t.rejects(connect(), /Bad User/i);
   });

@@ -61,8 +61,8 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   });
   t.teardown(() => mosquitto.end());
   const operatorUrl = mosquitto.url.replace("//", "//operator:boss@");
-  const fleet = async (...args: readonly string[]): Promise<string> => {
-    const { code, stdout, stderr } = await runTrivet(["fleet", ...args, "--broker", operatorUrl], {
+  const trivet = async (...args: readonly string[]): Promise<string> => {
+    const { code, stdout, stderr } = await runTrivet([...args, "--broker", operatorUrl], {
       cwd: desk,
     });
     if (code !== 0) throw new Error(`exit code ${code}: ${stdout}${stderr}`);
@@ -71,7 +71,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   const publish = async (document: Partial<FleetDocument>): Promise<number> => {
     // JSON is valid YAML.
     await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...document }));
-    const { version } = JSON.parse(await fleet("publish", "shop.yaml", "--replace", "--json"));
+    const { version } = JSON.parse(await trivet("fleet", "publish", "shop.yaml", "--replace", "--json"));
     return version;
   };
 
@@ -83,7 +83,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   t.teardown(() => rm(files, { recursive: true, force: true }));
   const sites: TestCluster[] = [];
   for (const site of names) {
-    await runTrivet(["fleet", "enrol", site, "--password-file", "password"], { cwd: desk });
+    await runTrivet(["site", "create", site, "--password-file", "password"], { cwd: desk });
     // Each site has its own cluster key.
     const keyFile = await newKeyFile(await mkdtemp(join(desk, "site-")));
     const cluster = await TestCluster.start(3, (name) => [
@@ -96,7 +96,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     t.teardown(() => cluster.end());
     sites.push(cluster);
     if (site !== "0007")
-      await operate(await cluster.untilLed(), "fleet", "join", join(desk, `secrets/${site}.site`));
+      await operate(await cluster.untilLed(), "site", "join", join(desk, `secrets/${site}.site`));
   }
   const [cluster] = sites;
   const [first] = cluster?.agents ?? [];
@@ -114,7 +114,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     t.strictSame(countLines(), counts, "no node logs the new leader");
     const reports = await Promise.all(sites.flatMap(({ agents }) => agents.map(reportOf)));
     t.equal(new Set(reports.map((report) => report?.etag)).size, 1, "all nine report the same ETag");
-    t.match(await fleet("status"), new RegExp(`0421 +ok +applied +${version}`));
+    t.match(await trivet("fleet", "status"), new RegExp(`0421 +ok +applied +${version}`));
     const { stdout } = await runTrivet(["config", "show", "--origin", ...first.adminFlags]);
     t.match(stdout, /^log-level +error +fleet$/m);
     t.match(stdout, /^name +n1 +--name$/m);
@@ -148,7 +148,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   );
 
   await t.test("a site does not apply a document that it rejects, and the operator sees why", (t) =>
-    checkRefusals(t, { cluster, fleet, broker: { url: operatorUrl, ca: certificate } }),
+    checkRefusals(t, { cluster, trivet, broker: { url: operatorUrl, ca: certificate } }),
   );
 
   await t.test("a broker that reverts to an older document is detected and corrected", async (t) => {
@@ -164,10 +164,10 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     await client.endAsync();
     await untilAll(sites, "it stays", ({ seen, state }) => seen.fleet === version && state === "refused");
     await t.rejects(
-      fleet("status", "0421"),
+      trivet("fleet", "status", "0421"),
       /exit code 3.*Publish the current document again with --replace.*See \S+\/troubleshooting\.md/s,
     );
-    await fleet("publish", "shop.yaml", "--replace");
+    await trivet("fleet", "publish", "shop.yaml", "--replace");
     await untilAll(sites, "it is applied again", ({ state }) => state === "applied");
   });
 
@@ -209,9 +209,9 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
         /has just started/.test(error.message) ? null : Promise.reject(error),
       ),
     );
-    t.match(removed, /broker password.*trivet fleet stolen SITE/s);
+    t.match(removed, /broker password.*trivet site rekey SITE --stolen BOX/s);
 
-    await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
+    await runTrivet(["site", "rekey", "0421"], { cwd: desk });
     await mosquitto.letIn({ "0421": (await readFile(join(desk, "secrets/0421.password"), "utf8")).trim() });
     const thief = { ca: certificate, username: "0421", password: card.password, reconnectPeriod: 0 };
     await until("the broker refuses the old password", RETURN_MS, () =>
@@ -220,7 +220,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
         () => true,
       ),
     );
-    await operate(leader, "fleet", "join", join(desk, "secrets/0421.site"));
+    await operate(leader, "site", "join", join(desk, "secrets/0421.site"));
     t.ok(await untilState("failed"), "the site reports that it cannot decrypt values sealed for the old key");
     await publish({ site: "0421", apps: { pin: await seal("5678") } });
     await untilState("applied");
@@ -247,7 +247,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     if (other === undefined) throw new Error("three sites");
     const untilShown = (wanted: RegExp): Promise<string> =>
       until(`status shows ${wanted}`, RETURN_MS, async () => {
-        const shown = await fleet("status", "0007").catch((error: Error) => error.message);
+        const shown = await trivet("fleet", "status", "0007").catch((error: Error) => error.message);
         return wanted.test(shown) ? shown : null;
       });
     const lost = await follower(other);
@@ -269,9 +269,8 @@ t.test(
     const [port = 0] = await freePorts(1);
     const mosquitto = await Mosquitto.start({ port, users: null });
     t.teardown(() => mosquitto.end());
-    const fleet = (...args: readonly string[]) =>
-      runTrivet(["fleet", ...args], { cwd: desk, timeoutMs: ROLLOUT_MS });
-    await fleet("init", "shop", "--broker", mosquitto.url);
+    const trivet = (...args: readonly string[]) => runTrivet(args, { cwd: desk, timeoutMs: ROLLOUT_MS });
+    await trivet("fleet", "init", "shop", "--broker", mosquitto.url);
     const names = ["0001", "0002", "0003"];
     const sites: AgentProcess[] = [];
     for (const name of names) {
@@ -279,13 +278,13 @@ t.test(
       t.teardown(() => cluster.end());
       const [agent] = cluster.agents;
       if (agent === undefined) throw new Error("one agent");
-      await fleet("enrol", name);
-      await operate(agent, "fleet", "join", join(desk, `secrets/${name}.site`));
+      await trivet("site", "create", name);
+      await operate(agent, "site", "join", join(desk, `secrets/${name}.site`));
       sites.push(agent);
     }
     const write = async (settings: object, isFirst = false, apps = {}): Promise<void> => {
       const path = join(desk, "shop.yaml");
-      const { version } = isFirst ? {} : JSON.parse((await fleet("get", "--json")).stdout);
+      const { version } = isFirst ? {} : JSON.parse((await trivet("fleet", "get", "--json")).stdout);
       await writeFile(path, JSON.stringify({ fleet: "shop", version, settings, apps }));
     };
     const settingOf = async (agent: AgentProcess, name: string): Promise<unknown> => {
@@ -302,13 +301,13 @@ t.test(
         return JSON.stringify(found) === JSON.stringify(values) ? true : null;
       });
     const rollout = async (soak: string, ...flags: readonly string[]) => {
-      const prepared = await fleet("prepare", "shop.yaml", "--pilots", "0002", "--steps", "50");
+      const prepared = await trivet("rollout", "create", "shop.yaml", "--pilots", "0002", "--steps", "50");
       t.equal(prepared.code, 0, prepared.stderr);
-      return fleet("rollout", "shop.yaml.rollout", "--soak", soak, ...flags);
+      return trivet("rollout", "run", "shop.yaml.rollout", "--soak", soak, ...flags);
     };
 
     await write({ "backup-keep": 7 }, true);
-    t.equal((await fleet("publish", "shop.yaml")).code, 0);
+    t.equal((await trivet("fleet", "publish", "shop.yaml")).code, 0);
     await untilSet("backup-keep", [7, 7, 7]);
 
     await t.test("good", async (t) => {
@@ -360,10 +359,10 @@ t.test(
       const [nowhere = 0] = await freePorts(1);
       const cwd = t.testdir({});
       await runTrivet(["fleet", "init", "other", "--broker", `mqtt://127.0.0.1:${nowhere}`], { cwd });
-      await runTrivet(["fleet", "enrol", "0008"], { cwd });
+      await runTrivet(["site", "create", "0008"], { cwd });
       const { directory = "", url = "" } = sites[0] ?? {};
       const joinFleet = () =>
-        runTrivet(["fleet", "join", "secrets/0008.site", "--data", directory, "--api", url], { cwd });
+        runTrivet(["site", "join", "secrets/0008.site", "--data", directory, "--api", url], { cwd });
       t.match(await joinFleet(), { code: 3, stdout: /cannot connect to the broker: .*ECONNREFUSED/ });
       const late = await Mosquitto.start({ port: nowhere, users: null });
       t.teardown(() => late.end());
@@ -376,15 +375,15 @@ t.test(
         const [site] = sites;
         if (site === undefined) throw new Error("three sites");
         const cwd = t.testdir({});
-        const other = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
-        await other("init", "other", "--broker", mosquitto.url);
-        await other("enrol", "0009");
-        await operate(site, "fleet", "join", join(cwd, "secrets/0009.site"));
+        const other = (...args: readonly string[]) => runTrivet(args, { cwd });
+        await other("fleet", "init", "other", "--broker", mosquitto.url);
+        await other("site", "create", "0009");
+        await operate(site, "site", "join", join(cwd, "secrets/0009.site"));
         await writeFile(
           join(cwd, "other.yaml"),
           JSON.stringify({ fleet: "other", settings: { "backup-keep": 5 } }),
         );
-        t.equal((await other("publish", "other.yaml")).code, 0);
+        t.equal((await other("fleet", "publish", "other.yaml")).code, 0);
         await untilSet("backup-keep", [5, 3, 3]);
         await until("it says so", RETURN_MS, async () =>
           (await reportOf(site))?.state === "applied" ? true : null,
@@ -411,7 +410,7 @@ t.test(
       full.start();
       t.teardown(() => full.kill());
       const shown = await until("the site reports its disk and its backups", RETURN_MS, async () => {
-        const answer = await fleet("status", "0003");
+        const answer = await trivet("fleet", "status", "0003");
         return /^problem +the leader cannot accept writes: n1 .*disk.*n1 has no recent backup/ms.test(
           answer.stdout,
         )
@@ -511,11 +510,11 @@ async function checkRefusals(
   t: Test,
   {
     cluster,
-    fleet,
+    trivet,
     broker,
   }: {
     readonly cluster: TestCluster;
-    readonly fleet: (...args: readonly string[]) => Promise<string>;
+    readonly trivet: (...args: readonly string[]) => Promise<string>;
     readonly broker: { readonly url: string; readonly ca: string };
   },
 ): Promise<void> {
@@ -537,5 +536,5 @@ async function checkRefusals(
     });
     t.equal((await reportOf(await cluster.untilLed()))?.seen.fleet, before);
   }
-  await t.rejects(fleet("status"), /exit code 3.*0421 +ok +refused/s);
+  await t.rejects(trivet("fleet", "status"), /exit code 3.*0421 +ok +refused/s);
 }

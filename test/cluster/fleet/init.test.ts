@@ -23,7 +23,6 @@ function desk(cwd: string) {
   return {
     path,
     trivet,
-    fleet: (...args: readonly string[]) => trivet("fleet", ...args),
     read: (name: string) => readFile(path(name), "utf8"),
   };
 }
@@ -49,34 +48,34 @@ async function statusOf(url: string, ca: string): Promise<number> {
 
 t.test("init refuses bad input, and leaves nothing behind", async (t) => {
   const cwd = t.testdir({ "cut.crt": "-----BEGIN CERTIFICATE-----\n" });
-  const { fleet, path } = desk(cwd);
+  const { trivet, path } = desk(cwd);
   const assertRefused = async (cases: readonly (readonly [string, RegExp])[]): Promise<void> => {
     const before = await readTree(cwd);
     for (const [line, stderr] of cases) {
-      const outcome = await fleet(...line.split(" "));
+      const outcome = await trivet(...line.split(" "));
       t.match(outcome, { stderr }, line);
       t.not(outcome.code, 0);
     }
     t.strictSame(await readTree(cwd), before);
   };
   await assertRefused([
-    ["enrol 0421", /create a fleet with trivet fleet init/],
-    ["init my/shop --host office.example", /not a valid name for a fleet/],
-    ["init shop", /--host.*--broker/],
-    ["init shop --host mqtts://office.example", /without a scheme or a port/],
-    ["init shop --host office.example:8883", /without a scheme or a port/],
-    ["init shop --host 192.168.1.300", /--host must be/],
-    ["init shop --host office.example --broker mqtt://other.example", /cannot be used with --broker/],
-    ["init shop --broker mqtts://operator:secret@mqtt.example", /Remove USER:PASSWORD@/],
-    ["init shop --broker mqtts://mqtt.example --updates /var/www", /--updates must be/],
-    ["init shop --broker mqtts://mqtt.example --broker-ca cut.crt", /corrupt certificate/],
+    ["site create 0421", /create a fleet with trivet fleet init/],
+    ["fleet init my/shop --host office.example", /not a valid name for a fleet/],
+    ["fleet init shop", /--host.*--broker/],
+    ["fleet init shop --host mqtts://office.example", /without a scheme or a port/],
+    ["fleet init shop --host office.example:8883", /without a scheme or a port/],
+    ["fleet init shop --host 192.168.1.300", /--host must be/],
+    ["fleet init shop --host office.example --broker mqtt://other.example", /cannot be used with --broker/],
+    ["fleet init shop --broker mqtts://operator:secret@mqtt.example", /Remove USER:PASSWORD@/],
+    ["fleet init shop --broker mqtts://mqtt.example --updates /var/www", /--updates must be/],
+    ["fleet init shop --broker mqtts://mqtt.example --broker-ca cut.crt", /corrupt certificate/],
   ]);
   await mkdir(path("server"));
-  await assertRefused([["init shop --host office.example", /already has server/]]);
+  await assertRefused([["fleet init shop --host office.example", /already has server/]]);
   await writeFile(path("fleet.yaml"), "fleet: shop # mine\n");
-  t.match(await fleet("init", "shop", "--broker", "mqtts://mqtt.example"), { code: 0 });
+  t.match(await trivet("fleet", "init", "shop", "--broker", "mqtts://mqtt.example"), { code: 0 });
   t.equal(await readFile(path("fleet.yaml"), "utf8"), "fleet: shop # mine\n");
-  await assertRefused([["init other --broker mqtts://mqtt.example", /already has fleet.json/]]);
+  await assertRefused([["fleet init other --broker mqtts://mqtt.example", /already has fleet.json/]]);
 });
 
 t.test("fleet.yaml names a JSON Schema that it satisfies, and publishing keeps that current", async (t) => {
@@ -93,9 +92,9 @@ t.test("fleet.yaml names a JSON Schema that it satisfies, and publishing keeps t
 
 t.test("server/ can be copied to the internet", async (t) => {
   const cwd = t.testdir();
-  const { fleet, path, read } = desk(cwd);
-  t.match(await fleet("init", "0100", "--host", "office.example"), { code: 0 });
-  t.match(await fleet("enrol", "0421"), { code: 0 });
+  const { trivet, path, read } = desk(cwd);
+  t.match(await trivet("fleet", "init", "0100", "--host", "office.example"), { code: 0 });
+  t.match(await trivet("site", "create", "0421"), { code: 0 });
   t.match(await read("fleet.yaml"), /^fleet: ["']0100["']$/m, "a name that looks like a number is quoted");
   const { "0421.site": site = "", ...secrets } = await readTree(path("secrets"));
   const { password, identity } = JSON.parse(site);
@@ -115,11 +114,11 @@ t.test("server/ can be copied to the internet", async (t) => {
     t.equal((await stat(path(name))).mode & 0o077, 0, name);
 
   await appendFile(path("server/mosquitto.acl"), "user ana\ntopic readwrite trivet/1/fleet/#\n");
-  t.match(await fleet("enrol", "ana"), { code: 2, stderr: /ana is the name of a broker user/ });
-  t.match(await fleet("install", "till_1.yaml", "--to", "www"), { code: 2, stderr: /with --at/ });
+  t.match(await trivet("site", "create", "ana"), { code: 2, stderr: /ana is the name of a broker user/ });
+  t.match(await trivet("update", "deploy", "till_1.yaml", "--to", "www"), { code: 2, stderr: /with --at/ });
   await rename(path("server"), path("moved"));
   const before = await readTree(cwd);
-  t.match(await fleet("enrol", "0007"), { code: 2, stderr: /Copy server\/ back/ });
+  t.match(await trivet("site", "create", "0007"), { code: 2, stderr: /Copy server\/ back/ });
   t.strictSame(await readTree(cwd), before, "no site is enrolled without a login");
 });
 
@@ -128,8 +127,8 @@ t.test(
   async (t) => {
     const cwd = t.testdir({ "till_1_all.deb": "1", "till_2_all.deb": "2", "till_3_all.deb": "3" });
     const office = desk(cwd);
-    const { fleet, trivet, path, read } = office;
-    await fleet("init", "shop", "--host", newHost());
+    const { trivet, path, read } = office;
+    await trivet("fleet", "init", "shop", "--host", newHost());
     const { broker: url, updates, authorities: ca } = JSON.parse(await read("fleet.json"));
     // Started by root, both servers would change to a user who cannot read the directory.
     await appendFile(path("server/mosquitto.conf"), "user root\n");
@@ -157,21 +156,25 @@ t.test(
     await until("the broker listens", DEADLINE_MS, async () => (await logsIn("operator", operator)) || null);
     await until("nginx listens", DEADLINE_MS, () => statusOf(updates, ca).catch(() => null));
 
-    await fleet("enrol", "0421");
+    await trivet("site", "create", "0421");
     mosquitto.kill("SIGHUP");
     const site = await LocalSite.start(t, office, 1, ["--site-file", path("secrets/0421.site")]);
-    await until("the site reports", WAIT_MS, async () => (await fleet("status")).code === 0 || null);
+    await until(
+      "the site reports",
+      WAIT_MS,
+      async () => (await trivet("fleet", "status")).code === 0 || null,
+    );
     const QUICKLY = ["--steps", "100", "--soak", "0s"];
 
     await t.test("install publishes fleet.yaml first, and keeps it current", async (t) => {
       await appendFile(path("fleet.yaml"), "apps: { till: { currency: EUR } }\n");
-      const installing = fleet("install", "till_1_all.deb", ...QUICKLY);
+      const installing = trivet("update", "deploy", "till_1_all.deb", ...QUICKLY);
       await site.untilShown(/software\/till/);
-      t.match(await fleet("status"), { stdout: /0421/ });
+      t.match(await trivet("fleet", "status"), { stdout: /0421/ });
       const { code, stdout, stderr } = await installing;
       t.strictSame({ code, stdout }, { code: 0, stdout: "All sites are updated.\n" }, stderr);
       t.notMatch(stderr, "Retrying", "status does not disconnect the rollout");
-      t.match(await fleet("plan"), { code: 0, stdout: "0 of 1 site affected" });
+      t.match(await trivet("fleet", "plan"), { code: 0, stdout: "0 of 1 site affected" });
       t.match(
         await read("fleet.yaml"),
         /^# yaml-language-server.*\n# The configuration.*currency: EUR.*software:/s,
@@ -182,19 +185,25 @@ t.test(
       "a built artifact is copied to the server, and a failure leaves fleet.yaml usable",
       async (t) => {
         await writeFile(path("fleet.yaml"), (await read("fleet.yaml")).replace("EUR", "SEK"));
-        await trivet("artifact", "build", "till.tvt", "till_2_all.deb");
+        await trivet("update", "create", "till.tvt", "till_2_all.deb");
         site.setScript('[ "$FW_PHASE $FW_VERSION" != "install 2" ]');
-        t.match(await fleet("install", "till.tvt", ...QUICKLY), { code: 1, stdout: /being rolled back/ });
+        t.match(await trivet("update", "deploy", "till.tvt", ...QUICKLY), {
+          code: 1,
+          stdout: /being rolled back/,
+        });
         t.match(site.journal("till", "2").join(), /install.*rollback/);
-        const { code, stdout } = await fleet("publish", "--json");
+        const { code, stdout } = await trivet("fleet", "publish", "--json");
         t.equal(code, 0);
         t.match(JSON.parse(stdout).changes, {
           length: 1,
           0: { what: "apps/till", after: { currency: "SEK" } },
         });
 
-        await trivet("artifact", "build", "till.tvt", "till_3_all.deb");
-        t.match(await fleet("add", "till.tvt"), { code: 2, stderr: /another artifact with the same name/ });
+        await trivet("update", "create", "till.tvt", "till_3_all.deb");
+        t.match(await trivet("update", "add", "till.tvt"), {
+          code: 2,
+          stderr: /another artifact with the same name/,
+        });
       },
     );
 
@@ -208,9 +217,9 @@ t.test(
     });
 
     await t.test("rekey changes one password on the broker", async (t) => {
-      await fleet("enrol", "0007", "0008");
+      await trivet("site", "create", "0007", "0008");
       const [old, other] = [await passwordOf("0007"), await passwordOf("0008")];
-      t.match(await fleet("rekey", "0007"), { code: 0 });
+      t.match(await trivet("site", "rekey", "0007"), { code: 0 });
       mosquitto.kill("SIGHUP");
       const password = await passwordOf("0007");
       await until(

@@ -149,12 +149,16 @@ void t.test("commands know what was published after the broker has lost it", asy
     return site === "0002" ? { seen: { fleet: BASE_VERSION, site: null } } : {};
   });
   const [step, undo] = await fleet.prepare("--steps", "100");
-  await fleet.run("rollout", "fleet.yaml.rollout", "--soak", "0s", "--skip", "0002");
+  await fleet.run("rollout", "run", "fleet.yaml.rollout", "--soak", "0s", "--skip", "0002");
 
   for (const lose of [fleet.revertToBase, fleet.loseDocument]) {
     await lose();
-    t.match(await fleet.run("status", "0002"), { code: 3, stdout: /state +behind/, stderr: /again to 0002/ });
-    t.match(JSON.parse((await fleet.run("get", "--json")).stdout), { version: step });
+    t.match(await fleet.run("fleet", "status", "0002"), {
+      code: 3,
+      stdout: /state +behind/,
+      stderr: /again to 0002/,
+    });
+    t.match(JSON.parse((await fleet.run("fleet", "get", "--json")).stdout), { version: step });
   }
   await until("the document is sent", DEADLINE_MS, async () => served[1] ?? null);
   t.strictSame(new Set(served), new Set(["0002"]));
@@ -163,8 +167,12 @@ void t.test("commands know what was published after the broker has lost it", asy
     `${fleet.cwd}/stale.yaml`,
     (await readFile(`${fleet.cwd}/fleet.yaml`, "utf8")).replace(`${step}`, "5"),
   );
-  t.match(await fleet.run("publish", "stale.yaml"), { code: 1, stderr: /is based on version 5/ });
+  t.match(await fleet.run("fleet", "publish", "stale.yaml"), { code: 1, stderr: /is based on version 5/ });
   isOnline = false;
-  t.match(await fleet.run("undo"), { code: 0 }, "undo needs no site to say how far the rollout got");
+  t.match(
+    await fleet.run("rollout", "undo"),
+    { code: 0 },
+    "undo needs no site to say how far the rollout got",
+  );
   t.equal(fleet.documents.at(-1)?.version, undo);
 });

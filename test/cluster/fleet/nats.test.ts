@@ -41,9 +41,9 @@ t.test("a fleet runs on three NATS servers, and goes on when one is killed", asy
   await sell();
 
   await desk.setVat(7);
-  await desk.run("fleet prepare --pilots 0421 --steps 100");
+  await desk.run("rollout create --pilots 0421 --steps 100");
   nats.serving = [0];
-  const rollout = desk.start(t, "fleet rollout fleet.yaml.rollout --soak 3s --skip spare");
+  const rollout = desk.start(t, "rollout run fleet.yaml.rollout --soak 3s --skip spare");
   await until("the first step", DEADLINE_MS, async () => /pilots 0421: \d/.exec(rollout()));
   await nats.kill(0);
 

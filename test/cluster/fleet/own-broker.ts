@@ -36,7 +36,7 @@ export class OwnBrokerDesk extends Desk {
     const [port = 0] = await freePorts(1);
     const desk = new OwnBrokerDesk(t, directory, port, await selfSigned(directory));
     await desk.run(`fleet init shop --broker mqtts://127.0.0.1:${port} --broker-ca tls.crt`);
-    await desk.run("fleet enrol --generate-password", ...sites);
+    await desk.run("site create --generate-password", ...sites);
     for (const site of sites) desk.sites[site] = (await desk.read(`secrets/${site}.password`)).trim();
     for (const [user, password] of Object.entries(OFFICE))
       await writeFile(desk.path(`secrets/${user}.password`), password);

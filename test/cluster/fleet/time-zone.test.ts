@@ -82,9 +82,9 @@ t.test("the cluster returns to its own time zone once the fleet sets none", asyn
   const [http = 0, port = 0] = await freePorts(2);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
-  const fleet = (...args: string[]) => runTrivet(["fleet", ...args], { cwd });
-  await fleet("init", "shop", "--broker", mosquitto.url);
-  await fleet("enrol", "0421");
+  const trivet = (...args: string[]) => runTrivet(args, { cwd });
+  await trivet("fleet", "init", "shop", "--broker", mosquitto.url);
+  await trivet("site", "create", "0421");
   const directory = join(cwd, "n1");
   const agent = new AgentProcess({
     ...{ name: "n1", directory, http, mqtt: 0, args: ["--site-file", join(cwd, "secrets/0421.site")] },
@@ -94,7 +94,7 @@ t.test("the cluster returns to its own time zone once the fleet sets none", asyn
   t.teardown(() => agent.kill().then(() => rm(cwd, { recursive: true })));
   const publish = async (settings: object): Promise<void> => {
     await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ fleet: "shop", settings }));
-    t.match(await fleet("publish", "fleet.yaml", "--replace"), { code: 0 });
+    t.match(await trivet("fleet", "publish", "fleet.yaml", "--replace"), { code: 0 });
   };
 
   await publish({ "time-zone": "Asia/Tokyo" });

@@ -100,7 +100,7 @@ async function listen(t: Test, server: Server): Promise<number> {
 async function enrol(t: Test, { host }: HostileServer): Promise<string> {
   const cwd = t.testdir();
   await runTrivet(["fleet", "init", "shop", "--broker", `mqtt://${host}`], { cwd });
-  await runTrivet(["fleet", "enrol", "0421"], { cwd });
+  await runTrivet(["site", "create", "0421"], { cwd });
   return cwd;
 }
 

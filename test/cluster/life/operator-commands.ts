@@ -33,7 +33,7 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
 
   await t.test("trivet recovery-key says that Kubernetes is disabled", async (t) => {
     const path = join(cluster.directory, "recovery.key");
-    t.match(await runTrivet(["recovery-key", "export", path, ...agent.adminFlags]), {
+    t.match(await runTrivet(["key", "export", "--recovery", path, ...agent.adminFlags]), {
       code: 1,
       stderr: /Kubernetes is disabled on this box/,
     });
@@ -106,9 +106,9 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
     };
     t.equal(await complete("trivet", "sta"), "status");
     t.equal(await complete("trivet", "status", "--wat"), "--watch");
-    t.equal(await complete("trivet", "access", "cr"), "create");
-    t.equal(await complete("trivet", "help", "fleet", "en"), "enrol");
-    t.equal(await complete("trivet", "fleet", "rollout", "a.rollout", "--s"), "--soak --stop-at --skip");
+    t.equal(await complete("trivet", "token", "cr"), "create");
+    t.equal(await complete("trivet", "help", "site", "re"), "rekey");
+    t.equal(await complete("trivet", "rollout", "run", "a.rollout", "--s"), "--soak --stop-at --skip");
     t.match(await runTrivet(["completion", "fish"]), { code: 2, stderr: /the commands are bash, zsh/ });
   });
 

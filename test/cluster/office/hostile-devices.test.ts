@@ -19,7 +19,7 @@ t.test("one token has only its share, while a till sells and head office counts"
   const flags = Object.entries(limits).map(([name, value]) => `--device-${name}=${value}`);
   const shop = await company.openSite("0421", `--device-mqtt=127.0.0.1:${port}`, ...flags);
   await writeFile(office.path("password"), "ice-cold");
-  await office.run("fleet token fridges --role writer --topics fridge/# --password-file password");
+  await office.run("token create fridges --device --role writer --topics fridge/# --password-file password");
   const document = await office.read("fleet.yaml");
   await writeFile(
     office.path("fleet.yaml"),
@@ -39,7 +39,7 @@ t.test("one token has only its share, while a till sells and head office counts"
 
   const tokenOf = async (name: string, ...more: readonly string[]) => ({
     username: name,
-    password: Buffer.from(await operate(shop.box, "access", "create", name, ...more)),
+    password: Buffer.from(await operate(shop.box, "token", "create", name, ...more)),
   });
   const fridges = { username: "fridges", password: Buffer.from("ice-cold") };
   const [kitchen, viewer] = [
@@ -127,7 +127,7 @@ t.test("one token has only its share, while a till sells and head office counts"
       }),
     );
     await untilNamed("hoarder", "retained messages");
-    await operate(shop.box, "access", "revoke", "hoarder");
+    await operate(shop.box, "token", "revoke", "hoarder");
     await until("the messages are gone", DEADLINE_MS, async () => {
       const [probe] = await enter({});
       await probe.subscribe("junk/#");

@@ -7,9 +7,9 @@ import { pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-/** Runs `trivet fleet connect`, and resolves with the dashboard's URL. */
+/** Runs `trivet site connect`, and resolves with the dashboard's URL. */
 async function connect(t: Test, desk: Desk): Promise<URL> {
-  const output = desk.start(t, "fleet connect 0421");
+  const output = desk.start(t, "site connect 0421");
   return new URL(
     await until("the URL", DEADLINE_MS, async () => /^Dashboard +(\S+)/m.exec(output())?.[1] ?? null),
   );
@@ -40,7 +40,7 @@ t.test("an operator works at remote sites", async (t) => {
       stdout: /^ok +agent +till-2 runs version/,
     });
     t.match(
-      await office.run("--site 0421 node hardware"),
+      await office.run("--site 0421 node show"),
       /^model +\S.*\ncpu +\d+ x .*\nmemory +\d.*\ntemperature .*\nbattery .*\nstorage +\/.* GiB free$/m,
     );
     await office.run("--site 0421 sql", "CREATE TABLE photo AS SELECT randomblob(500000) AS jpeg");
@@ -66,7 +66,7 @@ t.test("an operator works at remote sites", async (t) => {
       ["--site 0421 version", 2, /does not use a site's API/],
       ["--site 0421,0007 node remove till-1", 2, /one site at a time/],
       ["--site 0421,0007 sql DELETE", 2, /one statement that only reads/],
-      ["--site 0421 restart till-2", 1, /nothing would start it again/],
+      ["--site 0421 node restart till-2", 1, /nothing would start it again/],
       ["--site 0421 recover --yes", 1, /No recovery is needed/],
     ] as const;
     for (const [line, code, stderr] of cases) t.match(await office.try(line), { code, stderr }, line);
@@ -124,28 +124,28 @@ t.test("an operator works at remote sites", async (t) => {
     t.match(await ana.run("--site region=west node list"), /^(?!.*0007).*0421 +till-/s);
     t.match(await ana.try("--site 0007 status"), { code: 1, stderr: /grant of ana is not for site 0007/ });
     for (const line of [
-      "access create x",
+      "token create x",
       "node remove till-1",
-      "restart till-1",
+      "node restart till-1",
       "key rotate --yes",
       "capture sale",
       "node transfer --node till-2",
     ])
       t.match(await ana.try(`--site 0421 ${line}`), { code: 1, stderr: /Permission denied/ }, line);
     t.match(await ana.try("--site 0421 sql", "DELETE FROM sale"), { code: 1, stderr: /Permission denied/ });
-    t.match(await ana.try("fleet connect 0421 --ssh till-1.0421"), {
+    t.match(await ana.try("site connect 0421 --ssh till-1.0421"), {
       code: 1,
       stderr: /ssh needs the admin role/,
     });
-    t.match(await office.try("fleet grant ana"), { code: 2, stderr: /the key of bo.*--key/ });
-    t.match(await ana.try("fleet revoke bo"), { code: 2, stderr: /no secrets\/fleet.key/ });
+    t.match(await office.try("grant create ana"), { code: 2, stderr: /the key of bo.*--key/ });
+    t.match(await ana.try("grant revoke bo"), { code: 2, stderr: /no secrets\/fleet.key/ });
 
     const url = await connect(t, ana);
     const watch = await fetch(`${url.origin}/stream`, {
       headers: { authorization: `Bearer ${url.searchParams.get("token")}` },
     });
     const ended = t.rejects(watch.text(), "the open tunnel ends");
-    t.match(await office.try("fleet revoke ana"), { code: 3, stdout: /Not confirmed yet by .*0008\./ });
+    t.match(await office.try("grant revoke ana"), { code: 3, stdout: /Not confirmed yet by .*0008\./ });
     await ended;
     for (const { name } of boxes)
       t.match(await ana.try(`--site 0421 status --node ${name}`), {
@@ -157,19 +157,19 @@ t.test("an operator works at remote sites", async (t) => {
       code: 1,
       stderr: /Not authorized.*\n.*revoked or replaced/,
     });
-    t.match(await office.run("fleet grants"), /^bo +admin +all .* valid\nana +reader +0421 .* revoked$/m);
+    t.match(await office.run("grant list"), /^bo +admin +all .* valid\nana +reader +0421 .* revoked$/m);
   });
 
   await t.test("grants and access tokens expire", async (t) => {
     const cy = await office.hire("cy", "--days 1s");
     await cy.until("--site 0421 status", /The grant of cy expired at .* Renew it/);
-    t.match(await office.run("fleet grant bo"), /bo is admin at all sites/, "a renewal keeps the terms");
+    t.match(await office.run("grant create bo"), /bo is admin at all sites/, "a renewal keeps the terms");
     t.notMatch(await office.read("server/mosquitto.passwd"), /^cy@/m);
     await office.reloadBroker();
-    const token = (await office.run("--site 0421 access create pager --role admin --ttl 15s")).trim();
-    t.match(await office.run("--site 0421 access list"), /^pager +admin +20\d\d-/m);
+    const token = (await office.run("--site 0421 token create pager --role admin --ttl 15s")).trim();
+    t.match(await office.run("--site 0421 token list"), /^pager +admin +20\d\d-/m);
     const use = () =>
-      runTrivet(["access", "list", "--api", boxes[0].url], { env: { TRIVET_API_TOKEN: token } });
+      runTrivet(["token", "list", "--api", boxes[0].url], { env: { TRIVET_API_TOKEN: token } });
     t.match(await use(), { code: 0 });
     await until("the token is refused", DEADLINE_MS, async () => (await use()).code === 1 || null);
   });

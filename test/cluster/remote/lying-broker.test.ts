@@ -39,7 +39,7 @@ t.test("a broker can disturb a tunnel, but can neither read nor forge it", async
   await near.client.publishAsync(TOPICS.online, "online", { retain: true, qos: 1 });
   const desk = new Desk(t.testdir());
   await desk.run(`fleet init shop --broker ${near.url}`);
-  await desk.run(`fleet enrol 0421 --broker ${far.url}`);
+  await desk.run(`site create 0421 --broker ${far.url}`);
   const site = await TestCluster.start(2, ["--site-file", desk.path("secrets/0421.site")]);
   t.teardown(() => site.end());
   const box = await site.untilLed();

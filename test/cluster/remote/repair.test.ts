@@ -122,7 +122,7 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
       stolen.start();
       t.teardown(() => stolen.kill());
 
-      t.match(await office.try("fleet stolen 0421 till-2"), {
+      t.match(await office.try("site rekey 0421 --stolen till-2"), {
         code: 0,
         stdout: /^ +apps\/till\/pin in the site's document$/m,
         stderr: /locks out:\n- spare cards/,
@@ -174,7 +174,7 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
     );
     await Promise.all([spare.kill(), fourth.kill()]);
     await office.until("--site 0421 recover", /add --yes/);
-    t.notMatch(await office.try("fleet stolen 0421 spare-1 till-2"), { stderr: /Warning/ });
+    t.notMatch(await office.try("site rekey 0421 --stolen spare-1,till-2"), { stderr: /Warning/ });
     await office.reloadBroker();
     const fifth = plugIn(await office.prepareBox("0421", "till-5"));
     await office.until("--site 0421 recover --yes", /^Recovered/);

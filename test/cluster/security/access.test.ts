@@ -30,7 +30,7 @@ function networkUrlOf(agent: AgentProcess): Promise<string> {
 /** The URL of the agent's network API, and what a client needs to verify it. */
 async function networkOf(agent: AgentProcess): Promise<ApiAddress> {
   const url = await networkUrlOf(agent);
-  const { stdout } = await runTrivet(["authority", "--data", agent.directory]);
+  const { stdout } = await runTrivet(["key", "show", "--ca", "--data", agent.directory]);
   return { url, token: null, authorities: stdout };
 }
 
@@ -71,7 +71,7 @@ t.test("the network API requires TLS and access tokens", async (t) => {
   const directory = t.testdir();
   const [first, second] = await clusterOfTwo(t, directory);
   const [here, there] = [await networkOf(first), await networkOf(second)];
-  const create = (...args: readonly string[]): Promise<string> => operate(first, "access", "create", ...args);
+  const create = (...args: readonly string[]): Promise<string> => operate(first, "token", "create", ...args);
   const [reader, writer, admin] = [
     await create("wall"),
     await create("till-3", "--role", "writer"),
@@ -89,7 +89,7 @@ t.test("the network API requires TLS and access tokens", async (t) => {
 
   await t.test("a token grants what its role allows, on every node", async (t) => {
     for (const api of [here, there]) {
-      t.match(await asks(api, "/status", null), { status: 401, text: /"no-token".*trivet access/ });
+      t.match(await asks(api, "/status", null), { status: 401, text: /"no-token".*trivet token/ });
       t.match((await asks(api, "/status", null)).headers, { "www-authenticate": /^Basic / });
       t.match(await asks(api, "/livez", null), { status: 200 });
       t.match(await asks(api, "/db/query?q=SELECT+1", reader), { status: 200 });
@@ -138,7 +138,7 @@ t.test("the network API requires TLS and access tokens", async (t) => {
     t.match(await runTrivet([...sql, ...files.slice(2)]), { code: 1, stderr: /Access token required/ });
     const plain = ["sql", "SELECT 7 AS n", "--api", "http://192.0.2.1:4001", ...files];
     t.match(await runTrivet(plain), { code: 2, stderr: /use https/ });
-    t.match(await operate(first, "access", "list"), /till-3 +writer +never\n.*wall +reader/);
+    t.match(await operate(first, "token", "list"), /till-3 +writer +never\n.*wall +reader/);
   });
 
   await t.test("repeated bad tokens are rate-limited, but a valid token is not", async (t) => {
@@ -159,11 +159,11 @@ t.test("the network API requires TLS and access tokens", async (t) => {
     t.equal(watch.statusCode, 200);
     await Promise.all([
       t.rejects(text(watch), { code: "ECONNRESET" }),
-      operate(first, "access", "revoke", "wall"),
+      operate(first, "token", "revoke", "wall"),
     ]);
     t.match(await asks(there, "/status", reader), { status: /401|429/ });
     t.match(await asks(there, "/status", writer), { status: 200 });
-    await t.rejects(operate(first, "access", "revoke", "wall"), { message: /no access token named "wall"/ });
+    await t.rejects(operate(first, "token", "revoke", "wall"), { message: /no access token named "wall"/ });
   });
 
   await t.test("tokens are never shown or stored", async (t) => {
@@ -190,7 +190,7 @@ t.test("the network API requires TLS and access tokens", async (t) => {
 
   await t.test("an agent does not reveal the cluster key or a join token either", async (t) => {
     const key = Buffer.from((await readFile(join(directory, "cluster.key"), "utf8")).trim(), "hex");
-    const token = await operate(first, "token", "create");
+    const token = await operate(first, "token", "create", "--join");
     const secrets = [key.toString("hex"), key.toString("base64"), token, token.slice("trivet-".length)];
     const paths = [
       "/",
@@ -238,7 +238,7 @@ t.test("an agent can require tokens on loopback and serve a custom certificate",
   });
   const loopback = { ...unix, url: agent.url };
   t.match(await ask(loopback, "/status", null), { status: 401 });
-  const { stdout } = await runTrivet(["access", "create", "me", "--api", unix.url]);
+  const { stdout } = await runTrivet(["token", "create", "me", "--api", unix.url]);
   const network = { ...unix, url: await networkUrlOf(agent), authorities: authority };
   await until("it knows the token", DEADLINE_MS, async () =>
     (await ask(loopback, "/status", stdout.trim())).status === 200 ? true : null,

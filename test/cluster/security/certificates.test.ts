@@ -41,7 +41,7 @@ t.test("short-lived certificates cause no disruption", async (t) => {
   await leader.execute(["CREATE TABLE kept (id INTEGER PRIMARY KEY, writer TEXT)"]);
   const writers = [leader, other].map((agent, nth) => new Writer(agent, 1 + nth * 10_000_000));
 
-  const { stdout: authority } = await runTrivet(["authority", "--data", leader.directory]);
+  const { stdout: authority } = await runTrivet(["key", "show", "--ca", "--data", leader.directory]);
   const seen = new Map(cluster.agents.map(({ name }) => [name, new Set<string>()]));
   const endMs = performance.now() + 1_000 * LIFE_S * LIVES;
   for (let life = 1; performance.now() < endMs; life++) {

@@ -67,18 +67,18 @@ t.test("new nodes join with a token", async (t) => {
   await t.test(
     "a box that was already in use can join, and the admitting node keeps its own cluster",
     async (t) => {
-      await operate(first, "access", "create", "till-3", "--role", "reader");
+      await operate(first, "token", "create", "till-3", "--role", "reader");
       const { cluster } = await first.status();
       const tried = await open("n0", ["--cluster", "shop"]);
       await tried.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
       t.match(await tried.execute(["CREATE TABLE tried (x)"]), { status: 200 });
       await tried.stop();
-      await writeFile(tokenFile, await operate(first, "token", "create"));
+      await writeFile(tokenFile, await operate(first, "token", "create", "--join"));
       const admitted = await open("n0", ["--token-file", tokenFile]);
       await admitted.untilStatus("it follows the other", ({ raft }) => raft.leader?.name === "n1");
       t.equal((await admitted.status()).cluster.id, cluster.id);
       t.equal((await first.status()).cluster.id, cluster.id);
-      t.match(await operate(first, "access", "list"), "till-3");
+      t.match(await operate(first, "token", "list"), "till-3");
       const [slot = ""] = await readdir(join(admitted.directory, "quarantine"));
       t.ok(existsSync(join(admitted.directory, "quarantine", slot, "app.db")), "its old data is quarantined");
       t.match(await admitted.administer("/cluster/leave"), { status: 200, left: true });
@@ -86,7 +86,7 @@ t.test("new nodes join with a token", async (t) => {
       await untilOneKey([first], 1);
 
       await rm(join(admitted.directory, "left"));
-      await writeFile(tokenFile, await operate(first, "token", "create"));
+      await writeFile(tokenFile, await operate(first, "token", "create", "--join"));
       const back = await open("n0", ["--token-file", tokenFile]);
       await back.untilStatus("it is back", ({ raft }) => raft.leader?.name === "n1");
       await untilOneKey([first, back], 1);
@@ -112,7 +112,7 @@ t.test("new nodes join with a token", async (t) => {
         return raft.role === "leader" && cluster.name === "trivet";
       });
       await alone.stop();
-      const token = await operate(first, "token", "create", "--uses", "1", "--ttl", "3600");
+      const token = await operate(first, "token", "create", "--join", "--uses", "1", "--ttl", "3600");
       await writeFile(tokenFile, token);
       const program = ["--import", WITHOUT_CLOCK, BUNDLE, "agent"];
       const second = await open("n2", ["--token-file", tokenFile], { program });
@@ -136,7 +136,7 @@ t.test("new nodes join with a token", async (t) => {
     const late = await open("n3", ["--token-file", tokenFile]);
     await isRefused(late);
     t.match(await operate(first, "token", "revoke", id), id);
-    await operate(first, "token", "create", "--ttl", "1ms");
+    await operate(first, "token", "create", "--join", "--ttl", "1ms");
     await until("the token has expired", DEADLINE_MS, async () =>
       /\d of \d/.test(await operate(first, "token", "list")) ? null : true,
     );
@@ -148,6 +148,7 @@ t.test("new nodes join with a token", async (t) => {
     const asked = await runTrivet([
       "token",
       "create",
+      "--join",
       "--api",
       first.url,
       "--data",
@@ -181,7 +182,7 @@ t.test("a node joins, and comes back, over a broker of the site", async (t) => {
   const first = await open("n1", ["--cluster", "shop", "--key", key, ...seed], { hasBroker: false });
   await first.untilStatus("it leads", ({ raft }) => raft.role === "leader");
   const before = await untilOneKey([first], 1);
-  const token = await operate(first, "token", "create");
+  const token = await operate(first, "token", "create", "--join");
   await first.kill();
   const second = await open("n2", ["--token", token], { hasBroker: false });
   await until("its request has gone unanswered", DEADLINE_MS, async () =>
@@ -211,7 +212,7 @@ t.test("an agent without a key runs alone until it is given one, and keeps its d
   t.match(cluster, { keys: { isProvisional: true }, problems: [{ text: /only a provisional key/ }] });
   t.match(node.broker, /^mqtts:\/\/127\.0\.0\.1:/);
   await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (7)"]);
-  await t.rejects(operate(first, "token", "create"), /only a provisional key/);
+  await t.rejects(operate(first, "token", "create", "--join"), /only a provisional key/);
   await t.rejects(operate(first, "key", "rotate"), /only a provisional key/);
   await first.kill();
   const peer = ["--peer", `${node.broker}`];
@@ -236,7 +237,7 @@ t.test("an agent without a key runs alone until it is given one, and keeps its d
   await other.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
   t.match(await other.execute(["CREATE TABLE t (x)"]), { status: 200 });
   await other.stop();
-  const token = ["--token", await operate(first, "token", "create")];
+  const token = ["--token", await operate(first, "token", "create", "--join")];
   const refused = await runTrivet(["agent", "--data", other.directory, ...token]);
   t.match(refused, { code: 78, stderr: /belongs to cluster "depot"/ }, "another cluster's data is kept");
 

@@ -26,7 +26,7 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
   const before = await untilOneKey(agents, 1);
   const { node: removed } = await third.status();
   t.match(removed.broker, /^mqtts:/);
-  await operate(first, "token", "create", "--uses", "9");
+  await operate(first, "token", "create", "--join", "--uses", "9");
   await third.kill();
 
   const loot = parseStoredKeys(await readFile(join(third.directory, KEYS_FILE)), third.directory).ring;
@@ -57,7 +57,10 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
   const status = await third.status();
   t.equal(status.cluster.keys.inUse, before);
   t.equal(status.raft.leader, null);
-  t.match(problemsIn(status.cluster), /another cluster key.*needs a join token.*run `trivet token create`/s);
+  t.match(
+    problemsIn(status.cluster),
+    /another cluster key.*needs a join token.*run `trivet token create --join`/s,
+  );
   t.notMatch(problemsIn(status.cluster), /trivet recover/);
   t.ok(
     status.links.every(({ up }) => !up),
@@ -68,7 +71,7 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
 
   await t.test("it can rejoin with a join token", async () => {
     await third.kill();
-    const token = await operate(first, "token", "create");
+    const token = await operate(first, "token", "create", "--join");
     const [http = 0, mqtt = 0] = await freePorts(2);
     const place = { name: "n3", directory: third.directory, http, mqtt };
     const again = new AgentProcess({ ...place, args: [...args, "--token", token] });

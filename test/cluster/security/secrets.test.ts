@@ -38,19 +38,19 @@ t.test("a site with default settings", async (t) => {
     files: { "tls.crt": certificate, "tls.key": key },
   });
   t.teardown(() => mosquitto.end());
-  const fleet = async (args: readonly string[], input = ""): Promise<string> => {
-    const url = args[0] === "publish" ? mosquitto.url.replace("//", "//operator:boss@") : mosquitto.url;
-    const broker = args[0] === "seal" ? [] : ["--broker", url];
-    const { code, stdout, stderr } = await runTrivet(["fleet", ...args, ...broker], { cwd: desk, input });
+  const trivet = async (args: readonly string[], input = ""): Promise<string> => {
+    const url = args[1] === "publish" ? mosquitto.url.replace("//", "//operator:boss@") : mosquitto.url;
+    const broker = args[1] === "seal" ? [] : ["--broker", url];
+    const { code, stdout, stderr } = await runTrivet([...args, ...broker], { cwd: desk, input });
     if (code !== 0) throw new Error(stderr);
     return stdout.trim();
   };
-  await fleet(["init", "shop", "--broker-ca", "tls.crt"]);
-  await fleet(["enrol", "0421", "--password-file", "password"]);
+  await trivet(["fleet", "init", "shop", "--broker-ca", "tls.crt"]);
+  await trivet(["site", "create", "0421", "--password-file", "password"]);
   const publish = async (pin: string, settings = ""): Promise<void> => {
     const document = `fleet: shop\nsite: "0421"\napps:\n  clock: { hours: 24 }\n  till:\n    pin: ${pin}\nsettings: { ${settings} }\n`;
     await writeFile(join(desk, "0421.yaml"), document);
-    await fleet(["publish", "0421.yaml", "--replace"]);
+    await trivet(["fleet", "publish", "0421.yaml", "--replace"]);
   };
   // This server accepts backups, and has no channel.
   const server = createServer((request, response) =>
@@ -60,7 +60,7 @@ t.test("a site with default settings", async (t) => {
   );
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.teardown(() => void server.close());
-  const seal = (text: string) => fleet(["seal", "0421"], text);
+  const seal = (text: string) => trivet(["fleet", "seal", "0421"], text);
   const pin = await seal(PIN);
   const url = await seal(
     `http://a:${PIN}@127.0.0.1:${(server.address() as AddressInfo).port}/${PIN}/a.json?sig=${PIN}`,
@@ -138,7 +138,7 @@ t.test("a site with default settings", async (t) => {
   await t.test("shows secrets to admins only", async (t) => {
     const tokens = new Map<string, string>();
     for (const role of ["monitor", "reader", "writer", "admin"])
-      tokens.set(role, await operate(agent, "access", "create", `my-${role}`, "--role", role));
+      tokens.set(role, await operate(agent, "token", "create", `my-${role}`, "--role", role));
     const admin = tokens.get("admin") ?? "";
     await until(
       "the tokens are known",
@@ -176,9 +176,9 @@ t.test("a site with default settings", async (t) => {
   );
 
   await t.test("reports a value that was sealed for its previous key", async (t) => {
-    await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
+    await runTrivet(["site", "rekey", "0421"], { cwd: desk });
     // It fails, since the broker does not know the new password.
-    await runTrivet(["fleet", "join", join(desk, "secrets/0421.site"), ...agent.adminFlags]);
+    await runTrivet(["site", "join", join(desk, "secrets/0421.site"), ...agent.adminFlags]);
     t.match(await get(APP), { status: 409, text: /`sealed` value cannot be decrypted with the key of site/ });
   });
 });

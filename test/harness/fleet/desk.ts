@@ -93,7 +93,7 @@ export class Office extends Desk {
     await office.run(
       `fleet init shop --host 127.${randomInt(100, 200)}.${randomInt(256)}.${randomInt(1, 255)}`,
     );
-    await office.run("fleet enrol", ...sites);
+    await office.run("site create", ...sites);
     // Started by root, Mosquitto would change to a user who cannot read the directory.
     await appendFile(office.path("server/mosquitto.conf"), "user root\n");
     await office.restartBroker();
@@ -166,8 +166,8 @@ export class Office extends Desk {
   async hire(name: string, terms: string): Promise<Desk> {
     const desk = new Desk(this.path(name));
     await mkdir(desk.path("secrets"), { recursive: true });
-    await desk.run("fleet keygen secrets/operator.key");
-    await this.run(`fleet grant ${name} --key ${desk.path("secrets/operator.key.pem")} ${terms}`);
+    await desk.run("key create --signing secrets/operator.key");
+    await this.run(`grant create ${name} --key ${desk.path("secrets/operator.key.pem")} ${terms}`);
     await cp(this.path("fleet.json"), desk.path("fleet.json"));
     await cp(this.path(`${name}.grant`), desk.path("secrets/operator.grant"));
     await this.reloadBroker();

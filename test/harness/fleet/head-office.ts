@@ -79,14 +79,14 @@ export class HeadOffice {
 
   /** Resolves with the path of the site's file. */
   async enrol(site: string): Promise<string> {
-    await this.run("fleet", "enrol", site);
+    await this.run("site", "create", site);
     return this.path(`secrets/${site}.site`);
   }
 
   /** Builds and signs `www/NAME-VERSION.tvt`. `args` are the files and further flags. */
   async build(name: string, version: string, ...args: readonly string[]): Promise<SoftwareEntry> {
     const file = `${name}-${version}.tvt`;
-    await this.run("artifact", "build", `www/${file}`, "--name", name, "--version", version, ...args);
+    await this.run("update", "create", `www/${file}`, "--name", name, "--version", version, ...args);
     return this.entryOf(file);
   }
 

@@ -94,7 +94,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
   });
   await client.subscribeAsync([topics.fleet, topics.poll, fleetTopics({ fleet, site: "+" }).pollSite]);
 
-  const run = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd, timeoutMs: COMMAND_MS });
+  const run = (...args: readonly string[]) => runTrivet(args, { cwd, timeoutMs: COMMAND_MS });
   await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ ...base, apps: { till: { vat: 7 } } }));
   return {
     ...{ cwd, documents, run },
@@ -110,7 +110,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
     revertToBase: () => retain(base),
     /** Prepares the change of `vat` from 19 to 7. Resolves with the versions of the steps, followed by that of the undo. */
     async prepare(...args: readonly string[]): Promise<readonly number[]> {
-      const { code, stderr } = await run("prepare", "fleet.yaml", ...args);
+      const { code, stderr } = await run("rollout", "create", "fleet.yaml", ...args);
       if (code !== 0) throw new Error(stderr);
       const { steps, undo } = JSON.parse(await readFile(join(cwd, "fleet.yaml.rollout"), "utf8"));
       return [...steps, undo].map(({ version }) => version);

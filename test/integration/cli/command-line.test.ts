@@ -94,10 +94,10 @@ t.test("trivet prints its version and its help", async (t) => {
   const json = async (...args: readonly string[]): Promise<unknown> =>
     JSON.parse((await runTrivet([...args, "--json"])).stdout);
   t.match(await json("version"), { version: /^\d+\.\d+\.\d+/ });
-  t.match(await json("key"), { key: /^[\da-f]{64}$/ });
+  t.match(await json("key", "create"), { key: /^[\da-f]{64}$/ });
   const help = await runTrivet(["help"]);
   t.match(help, { code: 0, stdout: /^Everyday:\n {2}status /m, stderr: "" });
-  t.notMatch(help.stdout, /^ {2}installer /m, "only systemd starts it");
+  t.notMatch(help.stdout, /^ {2}(?:installer|hook) /m, "only systemd and hooks run them");
   t.match(await runTrivet(["help", "--all"]), { code: 0, stdout: /^ {2}status .*^ {2}installer /ms });
   t.match(await runTrivet(["--help"]), { code: 0 });
   t.match(await runTrivet([]), { code: 2, stdout: "", stderr: /usage: trivet COMMAND/ });
@@ -109,11 +109,11 @@ t.test("trivet prints its version and its help", async (t) => {
     });
   }
   t.match(await runTrivet(["help", "sql"]), { code: 0, stdout: /usage: trivet sql/ });
-  t.match(await runTrivet(["fleet"]), { code: 2, stdout: "", stderr: /fleet COMMAND.*\n {2}enrol /s });
-  const enrol = await runTrivet(["fleet", "enrol", "--help"]);
-  t.match(enrol, { code: 0, stdout: /^usage: trivet fleet enrol .*--password-file/s });
+  t.match(await runTrivet(["site"]), { code: 2, stdout: "", stderr: /site COMMAND.*\n {2}create /s });
+  const enrol = await runTrivet(["site", "create", "--help"]);
+  t.match(enrol, { code: 0, stdout: /^usage: trivet site create .*--password-file/s });
   t.notMatch(enrol.stdout, /--soak/, "a subcommand lists only its own flags");
-  t.strictSame(await runTrivet(["help", "fleet", "enrol"]), enrol);
+  t.strictSame(await runTrivet(["help", "site", "create"]), enrol);
 });
 
 t.test("trivet exits with 2 and a hint on wrong usage", async (t) => {
@@ -124,7 +124,19 @@ t.test("trivet exits with 2 and a hint on wrong usage", async (t) => {
     [["remove", "shop-3"], /no command "remove"; did you mean "node remove"/],
     [["agent", "--htpp", "127.0.0.1:1"], /no flag --htpp; did you mean "--http"\?/],
     [["fleet", "plan", "a", "--soak", "1"], /fleet plan has no flag --soak\n.*try trivet fleet plan --help/],
-    [["fleet", "token"], /trivet fleet token needs NAME --topics FILTER,\.\.\.\n/],
+    [["key", "export"], /trivet key export needs --recovery FILE\n/],
+    [
+      ["key", "create", "--signing", "a", "--client", "b"],
+      /--signing does not apply to a client certificate/,
+    ],
+    [["key", "create", "--days", "1"], /--days does not apply to a new cluster key/],
+    [["key", "show", "--cluster", "shop"], /For the CA certificate, add --ca/],
+    [["token", "create"], /needs NAME, or --join/],
+    [["token", "create", "till", "--join"], /A join token has no name/],
+    [["token", "create", "--join", "--role", "admin"], /--role does not apply to a join token/],
+    [["token", "create", "till", "--uses", "2"], /--uses does not apply to a cluster's access token/],
+    [["token", "create", "fridges", "--device"], /--device needs --topics/],
+    [["token", "create", "fridges", "--device", "--topics", "#", "--ttl", "1d"], /--ttl does not apply/],
     [["fleet", "--json", "status"], /put flags after the command/],
     [["key", "rotat"], /trivet key has no command "rotat"; did you mean "rotate"\?/],
     [["agent", "-x"], /no flag -x/],
@@ -165,7 +177,11 @@ t.test("trivet agent exits with 78 and names what is wrong with its configuratio
     [["--mqtt", "0.0.0.0:1883"], {}, /only loopback .* without a cluster key/],
     [["--key", join(directory, "none.key")], {}, /none.key: found an error \(ENOENT.* a readable file/],
     [["--key", "ab".repeat(32)], {}, /^(?!.*abab)trivet: key: found what looks like a cluster key/s],
-    [["--mqtt", "0.0.0.0:1"], { TRIVET_KEY: file }, /wrong.yaml: found .*\d+ characters.* with `trivet key`/],
+    [
+      ["--mqtt", "0.0.0.0:1"],
+      { TRIVET_KEY: file },
+      /wrong.yaml: found .*\d+ characters.* with `trivet key create`/,
+    ],
     [[], { CREDENTIALS_DIRECTORY: directory }, /trivet-key: found an invalid key \(5 characters\)/],
   ];
   for (const [args, env, stderr] of wrong) {
@@ -173,8 +189,8 @@ t.test("trivet agent exits with 78 and names what is wrong with its configuratio
   }
 });
 
-t.test("trivet key generates a different key each time", async (t) => {
-  const keys = await Promise.all([runTrivet(["key"]), runTrivet(["key"])]);
+t.test("trivet key create generates a different key each time", async (t) => {
+  const keys = await Promise.all([runTrivet(["key", "create"]), runTrivet(["key", "create"])]);
   for (const { code, stdout } of keys) t.match([code, stdout], [0, /^[0-9a-f]{64}\n$/]);
   t.not(keys[0]?.stdout, keys[1]?.stdout);
 });
@@ -183,7 +199,7 @@ t.test(
   "a user who cannot read the agent's keys is pointed to flags that the command really has",
   async (t) => {
     const data = ["--data", join(t.testdir(), "none")];
-    const authority = await runTrivet(["authority", ...data]);
+    const authority = await runTrivet(["key", "show", "--ca", ...data]);
     t.match(authority, { code: 1, stderr: /Cannot read .*\n.*data directory with --data DIR/ });
     t.notMatch(authority.stderr, /--api/);
     t.match(await runTrivet(["key", "rotate", ...data]), { code: 1, stderr: /Cannot read/ });

@@ -84,29 +84,33 @@ t.test("trivet artifact builds, signs again, and verifies", async (t) => {
     join(directory, name),
   ) as [string, string, string, string];
   const run = async (...args: string[]): Promise<string> => {
-    const { code, stdout, stderr } = await runTrivet(["artifact", ...args]);
+    const { code, stdout, stderr } = await runTrivet(args);
     return code === 0 ? stdout : stderr;
   };
-  await run("keygen", key);
-  await run("keygen", other);
-  t.match(await run("keygen", key), /one\.key already exists\. Move it away/, "no key is replaced");
+  await run("key", "create", "--signing", key);
+  await run("key", "create", "--signing", other);
   t.match(
-    await run("build", artifact, file, "--name", "app", "--version", "3"),
+    await run("key", "create", "--signing", key),
+    /one\.key already exists\. Move it away/,
+    "no key is replaced",
+  );
+  t.match(
+    await run("update", "create", artifact, file, "--name", "app", "--version", "3"),
     /signed by no key \(boxes reject unsigned artifacts\)/,
   );
-  t.match(await run("verify", artifact, "--key", `${key}.pem`), /signatures: none/);
-  await run("sign", artifact, "--key", key);
-  t.match(await run("sign", artifact, "--key", other), /signed by [0-9a-f]{32}, [0-9a-f]{32}\n/);
-  t.match(await run("verify", artifact, "--key", `${key}.pem`), /^app 3, for any board/);
-  t.match(await run("verify", artifact, "--key", `${other}.pem`), /^app 3, for any board/);
+  t.match(await run("update", "show", artifact, "--key", `${key}.pem`), /signatures: none/);
+  await run("update", "sign", artifact, "--key", key);
+  t.match(await run("update", "sign", artifact, "--key", other), /signed by [0-9a-f]{32}, [0-9a-f]{32}\n/);
+  t.match(await run("update", "show", artifact, "--key", `${key}.pem`), /^app 3, for any board/);
+  t.match(await run("update", "show", artifact, "--key", `${other}.pem`), /^app 3, for any board/);
   t.match(
-    await run("build", artifact, file, "--name", "a b", "--version", "3"),
+    await run("update", "create", artifact, file, "--name", "a b", "--version", "3"),
     /in the manifest, `name` must be 1 to 100 letters/,
   );
   const rsa = join(directory, "rsa.pem");
   const { publicKey: wrong } = generateKeyPairSync("rsa", { modulusLength: 2048 });
   await writeFile(rsa, wrong.export({ type: "spki", format: "pem" }));
-  t.match(await run("verify", artifact, "--key", rsa), /not an Ed25519 public key/);
+  t.match(await run("update", "show", artifact, "--key", rsa), /not an Ed25519 public key/);
 });
 
 t.test("parseTrustedKey() accepts keys from openssl", async (t) => {
@@ -114,7 +118,7 @@ t.test("parseTrustedKey() accepts keys from openssl", async (t) => {
   t.equal(parseTrustedKey(stdout, "key").asymmetricKeyType, "ed25519");
 });
 
-t.test("artifact build refuses a workload whose image archive a box could not import", async (t) => {
+t.test("update create refuses a workload whose image archive a box could not import", async (t) => {
   const cwd = t.testdir({
     "till_1.yaml": "apiVersion: v1\nkind: ConfigMap\nmetadata: { name: till }\n",
     "junk.tar": "junk",
@@ -124,8 +128,7 @@ t.test("artifact build refuses a workload whose image archive a box could not im
   const script =
     "mkdir a:b; tar -czf ./a:b/till.tgz manifest.json; tar -cf other.tar layer; tar -c manifest.json layer | head -c 50000 > cut.tar";
   await promisify(execFile)("sh", ["-ec", script], { cwd });
-  const build = (image: string) =>
-    runTrivet(["artifact", "build", "till.tvt", "till_1.yaml", image], { cwd });
+  const build = (image: string) => runTrivet(["update", "create", "till.tvt", "till_1.yaml", image], { cwd });
   for (const image of ["junk.tar", "other.tar", "cut.tar"])
     t.match(await build(image), { code: 2, stderr: `${image} is not an image archive` });
   t.match(await build("a:b/till.tgz"), { code: 0 });

@@ -34,7 +34,7 @@ async function openDesk(t: Test) {
   const trivet = (line: string, input?: string) =>
     runTrivet(line.split(" "), { cwd, env: { HOME: cwd }, ...(input && { input }) });
   await trivet("fleet init shop --broker mqtts://office.example");
-  await trivet("fleet enrol 0421 0007");
+  await trivet("site create 0421 0007");
   return {
     trivet,
     read: (name: string) => readFile(join(cwd, name), "utf8"),

@@ -14,14 +14,13 @@ needPrograms("openssl");
 async function desk(t: Test, files: Readonly<Record<string, string | Buffer>> = {}) {
   const otherKey = generateKeyPairSync("ed25519").privateKey.export({ type: "pkcs8", format: "pem" });
   const cwd = t.testdir({ "other.key": otherKey, ...files });
-  const fleet = (...args: readonly string[]) =>
-    runTrivet(["fleet", ...args], { cwd, timeoutMs: 2 * DEADLINE_MS });
-  await fleet("init", "shop", "--broker", "mqtts://mqtt.example");
-  return { cwd, fleet, read: async (name: string) => JSON.parse(await readFile(join(cwd, name), "utf8")) };
+  const trivet = (...args: readonly string[]) => runTrivet(args, { cwd, timeoutMs: 2 * DEADLINE_MS });
+  await trivet("fleet", "init", "shop", "--broker", "mqtts://mqtt.example");
+  return { cwd, trivet, read: async (name: string) => JSON.parse(await readFile(join(cwd, name), "utf8")) };
 }
 
 t.test("enrol refuses what cannot work, and writes nothing", async (t) => {
-  const { cwd, fleet, read } = await desk(t, {
+  const { cwd, trivet, read } = await desk(t, {
     empty: "\n",
     lines: "a\nb\n",
     latin1: Buffer.from("gr\xfcn", "latin1"),
@@ -31,7 +30,7 @@ t.test("enrol refuses what cannot work, and writes nothing", async (t) => {
   await writeFile(join(cwd, "all.crt"), certificate.repeat(200));
   await writeFile(join(cwd, "cut.crt"), certificate + certificate.slice(0, 99));
   await writeFile(join(cwd, "mixed.crt"), certificate + CRL + (await readFile(join(cwd, "other.key"))));
-  t.match(await fleet("enrol", "0001", "--broker-ca", "cut.crt"), {
+  t.match(await trivet("site", "create", "0001", "--broker-ca", "cut.crt"), {
     code: 78,
     stderr: /corrupt certificate/,
   });
@@ -39,7 +38,7 @@ t.test("enrol refuses what cannot work, and writes nothing", async (t) => {
     const before = await readTree(cwd);
     for (const [line, stderr] of cases) {
       const [site = "", ...flags] = line.split(" ");
-      t.match(await fleet("enrol", site, ...flags), { code: 2, stderr }, line);
+      t.match(await trivet("site", "create", site, ...flags), { code: 2, stderr }, line);
     }
     t.strictSame(await readTree(cwd), before);
   };
@@ -61,16 +60,16 @@ t.test("enrol refuses what cannot work, and writes nothing", async (t) => {
     ["0421 --password-file lines", /one line/],
     ["0421 --password-file latin1", /invalid UTF-8/],
   ]);
-  t.equal((await fleet("enrol", "0421", "--proxy", "http://shop:50%25off@host:3128")).code, 0);
-  await assertRefused([["0007 0421", /already enrolled.*trivet fleet rekey 0421/]]);
-  await fleet("enrol", "0002", "--broker-ca", "mixed.crt");
+  t.equal((await trivet("site", "create", "0421", "--proxy", "http://shop:50%25off@host:3128")).code, 0);
+  await assertRefused([["0007 0421", /already enrolled.*trivet site rekey 0421/]]);
+  await trivet("site", "create", "0002", "--broker-ca", "mixed.crt");
   t.equal((await read("secrets/0002.site")).authorities, certificate, "a site gets the certificates only");
 });
 
 t.test("enrol gives each of many sites its own key and password", async (t) => {
-  const { cwd, fleet, read } = await desk(t);
+  const { cwd, trivet, read } = await desk(t);
   const names = ["0421", "0422"];
-  t.match(await fleet("enrol", ...names, "--generate-password"), {
+  t.match(await trivet("site", "create", ...names, "--generate-password"), {
     code: 0,
     stdout: /^Enrolled 0421, 0422\..*\nOn the broker, add each site as a user/,
   });
@@ -82,22 +81,31 @@ t.test("enrol gives each of many sites its own key and password", async (t) => {
 });
 
 t.test("six enrol at once lose no site", async (t) => {
-  const { fleet, read } = await desk(t);
+  const { trivet, read } = await desk(t);
   const names = ["1", "2", "3", "4", "5", "6"];
-  const results = await Promise.all(names.map((site) => fleet("enrol", site)));
+  const results = await Promise.all(names.map((site) => trivet("site", "create", site)));
   t.strictSame(results.map(({ stderr }) => stderr).filter(Boolean), []);
   t.strictSame(Object.keys((await read("fleet.json")).sites), names);
 });
 
 t.test("rekey replaces the secrets of a site, and forgets nothing that the site needs", async (t) => {
-  const { cwd, fleet, read } = await desk(t, { password: " old \n" });
+  const { cwd, trivet, read } = await desk(t, { password: " old \n" });
   const proxy = ["--proxy", "http://proxy:3128"];
-  await fleet("enrol", "0007");
-  await fleet("enrol", "0421", "--broker", "wss://web.example", "--password-file", "password", ...proxy);
+  await trivet("site", "create", "0007");
+  await trivet(
+    "site",
+    "create",
+    "0421",
+    "--broker",
+    "wss://web.example",
+    "--password-file",
+    "password",
+    ...proxy,
+  );
   const [old, list] = [await read("secrets/0421.site"), await read("fleet.json")];
   t.equal(old.password, " old ");
-  t.match(await fleet("rekey", "0421"), { code: 2, stderr: /was enrolled with --proxy/ });
-  t.equal((await fleet("rekey", "0421", ...proxy)).code, 0);
+  t.match(await trivet("site", "rekey", "0421"), { code: 2, stderr: /was enrolled with --proxy/ });
+  t.equal((await trivet("site", "rekey", "0421", ...proxy)).code, 0);
   const { identity, password, order, ...rest } = await read("secrets/0421.site");
   t.strictSame({ ...rest, identity: old.identity, password: old.password }, old);
   t.not(identity, old.identity);

@@ -101,22 +101,24 @@ t.test("publish continues from the version in the file if the broker has lost ev
   t.teardown(() => mosquitto.end());
   // The previous publisher's clock was ahead.
   const cwd = t.testdir({ "shop.yaml": "fleet: shop\nversion: 9999999999\n" });
-  const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
-  await fleet("init", "shop", "--broker", mosquitto.url);
-  await fleet("enrol", "0421");
-  t.match(await fleet("status"), { stdout: /^1 site: 1 never seen\. State: 1 unknown\.$/m });
-  const { stdout } = await fleet("publish", "shop.yaml", "--json");
+  const trivet = (...args: readonly string[]) => runTrivet(args, { cwd });
+  await trivet("fleet", "init", "shop", "--broker", mosquitto.url);
+  await trivet("site", "create", "0421");
+  t.match(await trivet("fleet", "status"), { stdout: /^1 site: 1 never seen\. State: 1 unknown\.$/m });
+  const { stdout } = await trivet("fleet", "publish", "shop.yaml", "--json");
   t.match(JSON.parse(stdout), { version: 10_000_000_000 });
 });
 
 t.test("wrong usage is reported as a usage error", async (t) => {
   const cwd = t.testdir({ "fleet.json": "{}", "shop.yaml": "fleet: shop" });
   const cases: readonly (readonly [readonly string[], RegExp])[] = [
-    [["status", "--broker", "mqtt://me:100%@127.0.0.1"], /--broker: .*%25/],
-    [["rollout", "shop.yaml"], /shop.yaml is not a rollout file. Create one with trivet fleet prepare/],
+    [["fleet", "status", "--broker", "mqtt://me:100%@127.0.0.1"], /--broker: .*%25/],
+    [
+      ["rollout", "run", "shop.yaml"],
+      /shop.yaml is not a rollout file. Create one with trivet rollout create/,
+    ],
   ];
-  for (const [args, stderr] of cases)
-    t.match(await runTrivet(["fleet", ...args], { cwd }), { code: 2, stderr });
+  for (const [args, stderr] of cases) t.match(await runTrivet(args, { cwd }), { code: 2, stderr });
 });
 
 t.test("a connection that a second login has ended names that cause", async (t) => {

@@ -69,8 +69,8 @@ class Installation {
     await chmod(this.path(name), 0o755);
   }
 
-  firmware(...args: string[]): Promise<Outcome> {
-    return runTrivet(["firmware", ...args, "--socket", this.#socket]);
+  update(...args: string[]): Promise<Outcome> {
+    return runTrivet(["update", ...args, "--socket", this.#socket]);
   }
 
   start(...flags: string[]): void {
@@ -120,10 +120,10 @@ class Installation {
 
   async install(): Promise<Outcome> {
     await until("the installer listens", DEADLINE_MS, async () => {
-      const { stderr } = await this.firmware("status");
+      const { stderr } = await this.update("status");
       return stderr.includes("Cannot reach the installer") ? null : true;
     });
-    return this.firmware("install", this.path("app.tvt"));
+    return this.update("install", this.path("app.tvt"));
   }
 
   /** The lines that `NOTE` has recorded, or null if there are none yet. */
@@ -155,7 +155,7 @@ t.test(
     t.equal(stdout, "app 2 is installed.\n");
     t.strictSame(await box.ran(), ["install 10-first", "install 20-second", "verify 10-look"]);
     t.equal(await readFile(box.path("state/hooks/installed"), "utf8"), "2");
-    t.match(await box.firmware("status", "--json"), {
+    t.match(await box.update("status", "--json"), {
       code: 0,
       stdout: /"step": "end"/,
     });
@@ -294,7 +294,7 @@ t.test("status reports a rollback that keeps failing", async (t) => {
   box.start("--retry", "1");
   const installed = box.install();
   await until("it is tried again", DEADLINE_MS, async () => {
-    const { stdout } = await box.firmware("status");
+    const { stdout } = await box.update("status");
     return /Cancelling .* \(rollback\) because .*\nThis is attempt \d+\. .* journalctl/.test(stdout)
       ? true
       : null;
@@ -322,7 +322,7 @@ t.test("it stops on request, even in the middle of an upload", async (t) => {
   await box.install();
   const half = await box.beginUpload();
   await until("it waits for the rest", DEADLINE_MS, async () =>
-    (await box.firmware("status")).stdout.includes("(download)") ? true : null,
+    (await box.update("status")).stdout.includes("(download)") ? true : null,
   );
   t.equal(await box.stop(), 0);
   half.destroy();

@@ -18,22 +18,22 @@ t.test("trivet fleet publish", async (t) => {
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
   const cwd = t.testdir({});
-  const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
+  const trivet = (...args: readonly string[]) => runTrivet(args, { cwd });
   const publish = async (text: string | Buffer): Promise<string> => {
     await writeFile(join(cwd, "fleet.yaml"), text);
-    const { code, stderr } = await fleet("publish", "fleet.yaml", "--replace");
+    const { code, stderr } = await trivet("fleet", "publish", "fleet.yaml", "--replace");
     return code === 0 ? "" : stderr;
   };
   const written = (): Promise<string> => readFile(join(cwd, "fleet.yaml"), "utf8");
-  await fleet("init", "shop", "--broker", mosquitto.url);
-  await fleet("enrol", "0421");
+  await trivet("fleet", "init", "shop", "--broker", mosquitto.url);
+  await trivet("site", "create", "0421");
 
   await t.test(
     "does not send a document that no site would accept, because it would replace a good one",
     async (t) => {
       t.match(await publish("fleet: shoop\n"), "is for the fleet shoop, but fleet.json is for shop");
       t.match(await publish('fleet: shop\nsite: "421"\n'), 'has no site 421; did you mean "0421"?');
-      t.match((await fleet("get")).stderr, "No document has been published");
+      t.match((await trivet("fleet", "get")).stderr, "No document has been published");
     },
   );
 
@@ -80,9 +80,9 @@ t.test("trivet fleet publish", async (t) => {
       land: "no",
       name: "Café",
     };
-    for (const text of [await written(), (await fleet("get")).stdout]) {
+    for (const text of [await written(), (await trivet("fleet", "get")).stdout]) {
       t.equal(await publish(text), "");
-      t.strictSame(JSON.parse((await fleet("get", "--json")).stdout).apps.till, till);
+      t.strictSame(JSON.parse((await trivet("fleet", "get", "--json")).stdout).apps.till, till);
     }
   });
 
@@ -133,27 +133,35 @@ t.test("trivet fleet publish", async (t) => {
     await untilTaken("site", last);
     t.match(await publish("fleet: shop\n"), /highest possible.*\n.*--new-key/);
 
-    await fleet("keygen", "new.key");
+    await trivet("key", "create", "--signing", "new.key");
     const both = ["--new-key", "new.key"];
     const versionOf = async (...args: readonly string[]): Promise<number> => {
-      const { stdout, stderr } = await fleet("publish", ...args, "--json");
+      const { stdout, stderr } = await trivet("fleet", "publish", ...args, "--json");
       if (stdout === "") throw new Error(stderr);
       return JSON.parse(stdout).version;
     };
     // The operator may have copied the version from the broker.
     await writeFile(join(cwd, "site.yaml"), `fleet: shop\nsite: "0421"\nversion: ${last - 1}\n`);
-    t.match((await fleet("publish", "site.yaml", ...both)).stderr, /the fleet-wide document first/);
+    t.match((await trivet("fleet", "publish", "site.yaml", ...both)).stderr, /the fleet-wide document first/);
     await untilTaken("fleet", await versionOf("fleet.yaml", ...both));
     await attack();
     await untilTaken("site", await versionOf("site.yaml", "--key", "new.key"));
     await untilTaken("fleet", await versionOf("fleet.yaml", "--key", "new.key"));
     t.match(await publish("fleet: shop\n"), /secrets\/fleet.key is not the fleet's current key/);
-    const back = await fleet("publish", "fleet.yaml", "--key", "new.key", "--new-key", "secrets/fleet.key");
+    const back = await trivet(
+      "fleet",
+      "publish",
+      "fleet.yaml",
+      "--key",
+      "new.key",
+      "--new-key",
+      "secrets/fleet.key",
+    );
     t.match(back.stderr, /has been revoked/);
   });
 
   await t.test("sites that are enrolled later do not trust the old key", async (t) => {
-    await fleet("enrol", "0007");
+    await trivet("site", "create", "0007");
     const { operators } = JSON.parse(await readFile(join(cwd, "secrets/0007.site"), "utf8"));
     t.strictSame(operators, [await readFile(join(cwd, "new.key.pem"), "utf8")]);
   });
@@ -185,19 +193,19 @@ t.test("a document that the broker drops is not reported as published", async (t
       const large = `apps: { till: ${"x".repeat(5_000)} }\n`;
       const cwd = t.testdir({ "large.yaml": `fleet: shop\n${large}`, "small.yaml": "fleet: shop\n" });
       const login = ["--broker", mosquitto.url.replace("//", "//operator:boss@")];
-      const fleet = (verb: string, ...args: readonly string[]) =>
-        runTrivet(["fleet", verb, ...args, ...(verb === "init" || verb === "enrol" ? [] : login)], {
-          cwd,
-        });
-      await fleet("init", "shop", "--broker", mosquitto.url);
-      await fleet("enrol", "0421");
-      t.match(await fleet("publish", "large.yaml"), { code: 1, stderr });
+      const trivet = (...args: readonly string[]) => runTrivet(args, { cwd });
+      await trivet("fleet", "init", "shop", "--broker", mosquitto.url);
+      await trivet("site", "create", "0421");
+      t.match(await trivet("fleet", "publish", "large.yaml", ...login), { code: 1, stderr });
       t.notMatch(await readFile(join(cwd, "large.yaml"), "utf8"), "version");
       if (isReadOnly) return;
-      await fleet("publish", "small.yaml");
+      await trivet("fleet", "publish", "small.yaml", ...login);
       await appendFile(join(cwd, "small.yaml"), large);
-      await fleet("prepare", "small.yaml", "--steps", "100");
-      t.match(await fleet("rollout", "small.yaml.rollout", "--soak", "0s"), { code: 1, stderr });
+      await trivet("rollout", "create", "small.yaml", "--steps", "100", ...login);
+      t.match(await trivet("rollout", "run", "small.yaml.rollout", "--soak", "0s", ...login), {
+        code: 1,
+        stderr,
+      });
     });
 });
 
@@ -205,7 +213,7 @@ t.test("publish takes the sites' reports into account", async (t) => {
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
-  const PUBLISH = ["publish", "fleet.yaml"];
+  const PUBLISH = ["fleet", "publish", "fleet.yaml"];
   t.jobs = 4;
 
   void t.test("it sends no version that a site will refuse", async (t) => {
@@ -215,7 +223,7 @@ t.test("publish takes the sites' reports into account", async (t) => {
     );
     const refused = { code: 1, stderr: /0002 would reject version \d+.*\n.*version: 5000000000/ };
     t.match(await run(...PUBLISH), refused);
-    t.match(await run("prepare", ...PUBLISH.slice(1)), refused);
+    t.match(await run("rollout", "create", "fleet.yaml"), refused);
     t.strictSame(documents, []);
     t.match(await run(...PUBLISH, "--skip", "0002"), { code: 0, stdout: /1 good/ });
   });
@@ -238,7 +246,7 @@ t.test("publish takes the sites' reports into account", async (t) => {
   void t.test("one of two concurrent changes to the same version is rejected", async (t) => {
     const { run, cwd, documents } = await scriptedFleet(t, mosquitto.url, 1, () => ({}));
     await copyFile(join(cwd, "fleet.yaml"), join(cwd, "other.yaml"));
-    const both = await Promise.all([run(...PUBLISH), run("publish", "other.yaml")]);
+    const both = await Promise.all([run(...PUBLISH), run("fleet", "publish", "other.yaml")]);
     t.strictSame(both.map(({ code }) => code).sort(), [0, 1]);
     t.equal(documents.length, 1);
   });
@@ -246,7 +254,7 @@ t.test("publish takes the sites' reports into account", async (t) => {
 
 t.test("new authorities of the broker do not lock the operator out", async (t) => {
   const cwd = t.testdir({});
-  const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
+  const trivet = (...args: readonly string[]) => runTrivet(args, { cwd });
   const old = await issue(cwd, "old", { extensions: [AUTHORITY] });
   const next = await issue(cwd, "next", { extensions: [AUTHORITY] });
   const [port = 0] = await freePorts(1);
@@ -267,11 +275,11 @@ t.test("new authorities of the broker do not lock the operator out", async (t) =
   const publish = async (authorities: string, ...more: readonly string[]): Promise<string> => {
     await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ fleet: "shop", broker: { url, authorities } }));
     const login = ["--broker", url.replace("//", "//operator:boss@")];
-    const { stdout, stderr } = await fleet("publish", "fleet.yaml", "--replace", ...login, ...more);
+    const { stdout, stderr } = await trivet("fleet", "publish", "fleet.yaml", "--replace", ...login, ...more);
     return stdout + stderr;
   };
-  await fleet("init", "shop", "--broker", url, "--broker-ca", `${old.path}.crt`);
-  await fleet("enrol", "0421");
+  await trivet("fleet", "init", "shop", "--broker", url, "--broker-ca", `${old.path}.crt`);
+  await trivet("site", "create", "0421");
 
   t.match(await publish(next.certificate), /broker\/authorities.*fleet.json keeps the old ones/s);
   await mosquitto.end();

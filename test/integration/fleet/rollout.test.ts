@@ -15,7 +15,7 @@ import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 
-const ROLLOUT = ["rollout", "fleet.yaml.rollout"];
+const ROLLOUT = ["rollout", "run", "fleet.yaml.rollout"];
 const PILOT = ["--pilots", "0001", "--steps", "100"];
 const BEHIND = { seen: { fleet: BASE_VERSION, site: null } };
 const REFUSAL = { what: "fleet", is: "refused", why: "it has a sealed value for another site" } as const;
@@ -27,7 +27,7 @@ const isStep = (document: FleetDocument): boolean => JSON.stringify(document).in
 const isLastStep = (document: FleetDocument): boolean => isStep(document) && document.rules === undefined;
 const versionsOf = (documents: readonly FleetDocument[]): number[] => documents.map(({ version }) => version);
 
-t.test("trivet fleet rollout", async (t) => {
+t.test("trivet rollout run", async (t) => {
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
@@ -182,7 +182,7 @@ t.test("trivet fleet rollout", async (t) => {
         });
         t.equal(fleet.documents.at(-1)?.version, last);
         await fleet.revertToBase();
-        t.match(await fleet.run("undo"), { code: 0 });
+        t.match(await fleet.run("rollout", "undo"), { code: 0 });
         t.equal(fleet.documents.at(-1)?.version, undo);
       },
     );
@@ -207,7 +207,7 @@ t.test("trivet fleet rollout", async (t) => {
       site === "0001" && !isBase(document) ? null : {},
     );
     const [first, , undo] = await prepare("--pilots", "0001,0002", "--steps", "100");
-    const killed = spawn(process.execPath, [BUNDLE, "fleet", ...ROLLOUT], { cwd, stdio: "ignore" });
+    const killed = spawn(process.execPath, [BUNDLE, ...ROLLOUT], { cwd, stdio: "ignore" });
     await until("the first step is published", DEADLINE_MS, async () => documents[0] ?? null);
     killed.kill("SIGKILL");
     await once(killed, "exit");
@@ -329,16 +329,17 @@ t.test("trivet fleet rollout", async (t) => {
         const file = `till_${version}_all.deb`;
         await writeFile(join(cwd, file), file);
         const build = ["--at", "https://files.example/", "--number", `${version}`];
-        return run("install", file, ...build, ...PILOT, "--soak", "0s", ...flags);
+        return run("update", "deploy", file, ...build, ...PILOT, "--soak", "0s", ...flags);
       };
       await install(2, "--deadline", "1ms");
       isPilotUp = true;
-      const refusal = { code: 1, stderr: /is unfinished.*trivet fleet undo till_2_2\.rollout/s };
+      const refusal = { code: 1, stderr: /is unfinished.*trivet rollout undo till_2_2\.rollout/s };
       t.match(await install(3), refusal);
-      await writeFile(join(cwd, "fleet.yaml"), (await run("get")).stdout);
-      t.match(await run("prepare", "fleet.yaml"), refusal);
+      await writeFile(join(cwd, "fleet.yaml"), (await run("fleet", "get")).stdout);
+      t.match(await run("rollout", "create", "fleet.yaml"), refusal);
       t.equal(documents.length, 1);
-      const ended = way === "undo" ? run("undo", "till_2_2.rollout") : run("publish", "fleet.yaml");
+      const ended =
+        way === "undo" ? run("rollout", "undo", "till_2_2.rollout") : run("fleet", "publish", "fleet.yaml");
       t.match(await ended, { code: 0 });
       t.match(await install(3), { code: 0, stdout: "All sites are updated." });
       t.strictSame(
@@ -370,11 +371,11 @@ t.test("trivet fleet rollout", async (t) => {
       return {};
     });
     const [first, , undo] = await prepare(...PILOT);
-    t.match(await run("undo"), { code: 1, stderr: /has not started/ });
+    t.match(await run("rollout", "undo"), { code: 1, stderr: /has not started/ });
     const rollout = run(...ROLLOUT, "--soak", "4m");
     await until("two polls", DEADLINE_MS, async () => (polls.length >= 2 ? true : null));
     t.ok((polls[1] ?? 0) - (polls[0] ?? 0) > 3_900, "some sites are on metered links");
-    t.match(await run("undo"), { code: 0, stdout: /previous document on the broker: 1 good/ });
+    t.match(await run("rollout", "undo"), { code: 0, stdout: /previous document on the broker: 1 good/ });
     t.match(await rollout, { code: 1, stdout: /being rolled back/ });
     t.strictSame(versionsOf(documents), [first, undo]);
   });
@@ -388,7 +389,7 @@ t.test("trivet fleet rollout", async (t) => {
       );
       versions.push(...(await prepare("--steps", "1,100")));
       t.match(await run(...ROLLOUT, "--soak", "0s"), { code: 0, stderr: /^1 %: no site is in this step$/m });
-      t.match(await run("undo"), { code: 0, stdout: /on the broker: 1 good/ });
+      t.match(await run("rollout", "undo"), { code: 0, stdout: /on the broker: 1 good/ });
     });
 
   void t.test("undo fails if a site refuses it, and leaves a later document alone", async (t) => {
@@ -398,9 +399,9 @@ t.test("trivet fleet rollout", async (t) => {
     );
     versions.push(...(await prepare("--steps", "100")));
     t.equal((await run(...ROLLOUT, "--soak", "0s")).code, 0);
-    t.match(await run("undo", "fleet.yaml.rollout"), { code: 1, stdout: /0 good, 1 failed/ });
-    t.equal((await run("publish", "fleet.yaml", "--replace")).code, 0);
-    t.match(await run("undo"), { code: 1, stderr: /another document was published/ });
+    t.match(await run("rollout", "undo", "fleet.yaml.rollout"), { code: 1, stdout: /0 good, 1 failed/ });
+    t.equal((await run("fleet", "publish", "fleet.yaml", "--replace")).code, 0);
+    t.match(await run("rollout", "undo"), { code: 1, stderr: /another document was published/ });
     t.equal(documents.length, 3);
   });
 });
@@ -424,7 +425,7 @@ t.test("trivet fleet status", async (t) => {
     gone.has(site) || reports[site] === null ? null : (reports[site] ?? {}),
   );
   gone.add("0004").add("0007");
-  const { code, stdout } = await run("status");
+  const { code, stdout } = await run("fleet", "status");
   t.equal(code, 4);
   const lines = stdout
     .trim()
@@ -444,13 +445,13 @@ t.test("trivet fleet status", async (t) => {
     "",
     "10 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 1 degraded, 5 ok. Version 1000: 1 hijacked, 1 refused, 1 behind, 1 incomplete, 1 unknown, 5 applied.",
   ]);
-  t.match(await run("status", "0001"), { code: 0, stdout: /^health +ok$/m });
-  t.match(await run("status", "0002"), {
+  t.match(await run("fleet", "status", "0001"), { code: 0, stdout: /^health +ok$/m });
+  t.match(await run("fleet", "status", "0002"), {
     code: 3,
     stdout: /^problem +n3 .*\nproblem +n1 has no recent backup$/m,
   });
-  t.match(await run("status", "0009", "--behind"), { code: 3, stdout: /^state +incomplete$/m });
-  t.match(await run("status", "009"), { code: 2, stderr: /has no site 009/ });
+  t.match(await run("fleet", "status", "0009", "--behind"), { code: 3, stdout: /^state +incomplete$/m });
+  t.match(await run("fleet", "status", "009"), { code: 2, stderr: /has no site 009/ });
 });
 
 t.test("prepareRollout() gives the pilots the new document, and the other sites the old one", async (t) => {

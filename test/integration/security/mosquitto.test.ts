@@ -19,7 +19,7 @@ t.test("Mosquitto as a site broker with TLS", async (t) => {
   const directory = t.testdir();
   const file = (name: string): string => join(directory, name);
   const [plain = 0, tls = 0] = await freePorts(2);
-  // `trivet authority --key FILE` prints the same.
+  // `trivet key show --ca --key FILE` prints the same.
   writeFileSync(file("trivet.pem"), new Authority(KEY, CLUSTER).certificate);
   const names = ["-subj", "/CN=site", "-addext", "subjectAltName=DNS:localhost", "-days", "2"];
   const files = ["-keyout", file("site.key"), "-out", file("site.pem")];

@@ -332,7 +332,7 @@ export const KEY_OPERATIONS: readonly Operation[] = [
         `The percentage of each MQTT limit that the token's clients may use. The default is ${DEFAULT_SHARE}.`,
       ),
       "password-hash": text(
-        "The hash of a password that takes the token's place, as `trivet access create --password-file` sends it. It needs `topics`.",
+        "The hash of a password that takes the token's place, as `trivet token create --password-file` sends it. It needs `topics`.",
       ),
     },
     required: ["name"],
@@ -428,7 +428,7 @@ export const FLEET_OPERATIONS: readonly Operation[] = [
     id: "joinFleet",
     description:
       "Enrols this site in a fleet. The response comes once the site has tried to connect to the fleet's broker.",
-    body: json(map("The site file that `trivet fleet enrol` has written.", {})),
+    body: json(map("The site file that `trivet site create` has written.", {})),
     response: json(
       shape("", {
         joined: alwaysTrue("The site has stored its credentials."),

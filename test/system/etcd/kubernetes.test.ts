@@ -30,14 +30,14 @@ t.test("Kubernetes runs on it", async (t) => {
   const plane = new ControlPlane(directory);
   t.teardown(() => plane.end());
   const save = async (file: string, ...args: readonly string[]): Promise<string> => {
-    await writeFile(
-      join(directory, file),
-      (await runTrivet(["authority", "--key", keyFile, ...args])).stdout,
-    );
+    await writeFile(join(directory, file), (await runTrivet(["key", ...args, "--key", keyFile])).stdout);
     return file;
   };
   const overTls = async (port: number): Promise<readonly string[]> => {
-    const [ca, pair] = [await save("ca.pem"), await save("client.pem", "--client", "kube-apiserver")];
+    const [ca, pair] = [
+      await save("ca.pem", "show", "--ca"),
+      await save("client.pem", "create", "--client", "kube-apiserver"),
+    ];
     return [
       `--etcd-servers=https://127.0.0.1:${port}`,
       `--etcd-cafile=${ca}`,

@@ -164,7 +164,7 @@ export class Scene {
     await box.trivet("image", "import", image);
     for (const each of this.shop.boxes) await each.untilImage("node:24-alpine");
     await box.kubectl(
-      `create secret generic trivet-access-writer --from-literal=token=${await box.trivet("access", "create", "till", "--role", "writer")}`,
+      `create secret generic trivet-access-writer --from-literal=token=${await box.trivet("token", "create", "till", "--role", "writer")}`,
     );
     await box.apply(TILL);
   }

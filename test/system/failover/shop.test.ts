@@ -28,9 +28,9 @@ function untilHealthy(box: Box): Promise<string> {
 /** Resolves with a function that runs a statement at the site address, and checks its certificate. */
 async function sqlClient(shop: Shop, box: Box): Promise<(sql: string) => Promise<string>> {
   const token = await eventually("a token", () =>
-    box.trivet("access", "create", "counter", "--role", "writer"),
+    box.trivet("token", "create", "counter", "--role", "writer"),
   );
-  const tls = { ca: await box.trivet("authority") };
+  const tls = { ca: await box.trivet("key", "show", "--ca") };
   const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
   return (sql) =>
     shop.customer.ask(`https://${SITE}:4443/db/request`, {

@@ -22,7 +22,7 @@ t.test("a card with Debian 13 and cloud-init", async (t) => {
   const [member, box] = machines.hosts as [DebianHost, DebianHost];
   await member.boot();
   await member.put(`${release}/trivet_0.1.0_all.deb`, "root/trivet.deb");
-  await member.write("etc/credstore/trivet-key", (await runTrivet(["key"])).stdout);
+  await member.write("etc/credstore/trivet-key", (await runTrivet(["key", "create"])).stdout);
   await sh(
     member,
     "apt-get install -y /root/trivet.deb; echo 'kubernetes: off' > /etc/trivet/trivet.yaml; systemctl restart trivet",

@@ -74,7 +74,7 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
     await sh(first, `${INSTALL} --key /root/trivet-key --no-kubernetes`);
     await sh(
       first,
-      "mkdir /root/shop; cd /root/shop; trivet fleet init shop --broker mqtts://127.0.0.1:1; trivet fleet enrol 0421 0007",
+      "mkdir /root/shop; cd /root/shop; trivet fleet init shop --broker mqtts://127.0.0.1:1; trivet site create 0421 0007",
     );
     await sh(
       first,
@@ -94,12 +94,12 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
     const piped = `cat ${INSTALL} | sh -s -- --from http://${first.place.address}:8080 --no-kubernetes`;
     await sh(second, `${piped} --key /root/trivet-key`);
     t.match(
-      await sh(third, `${piped} --token ${await sh(first, "trivet token create")}`),
+      await sh(third, `${piped} --token ${await sh(first, "trivet token create --join")}`),
       /shop-1.*shop-3|shop-3.*shop-1/s,
     );
     t.match(await sh(third, "node --version"), /^v18\./, "the system keeps its own Node");
     await t.rejects(
-      sh(first, `trivet key > /root/other; ${INSTALL} --key /root/other`),
+      sh(first, `trivet key create > /root/other; ${INSTALL} --key /root/other`),
       /already has another cluster key/,
     );
   });

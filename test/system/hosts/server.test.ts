@@ -48,7 +48,7 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
   });
 
   await t.test("a site that is enrolled later logs in, and downloads its software", async (t) => {
-    await atDesk("trivet fleet enrol 0421");
+    await atDesk("trivet site create 0421");
     await box.write("etc/credstore/trivet-site", await atDesk("cat secrets/0421.site"));
     await box.write("root/artifact.key.pem", await atDesk("cat secrets/artifact.key.pem"));
     await sh(box, "apt-get install -y --no-install-recommends /root/trivet.deb");
@@ -56,18 +56,18 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     await untilStatus(/0421 +ok/);
     await atDesk(MAKE_PACKAGE);
     t.equal(
-      await atDesk("trivet fleet install till_1_all.deb --steps 100 --soak 0s"),
+      await atDesk("trivet update deploy till_1_all.deb --steps 100 --soak 0s"),
       "All sites are updated.",
     );
     t.equal(await sh(box, "dpkg-query --show till"), "till\t1");
   });
 
   await t.test("rekey ends the connection that has the old password", async (t) => {
-    await atDesk("trivet fleet rekey 0421");
+    await atDesk("trivet site rekey 0421");
     await eventually("the site is locked out", async () =>
-      /Not authorized/.test(await sh(box, "trivet fleet show || true")),
+      /Not authorized/.test(await sh(box, "trivet status || true")),
     );
     await box.write("root/0421.site", await atDesk("cat secrets/0421.site"));
-    t.match(await sh(box, "trivet fleet join /root/0421.site"), "connected to the broker");
+    t.match(await sh(box, "trivet site join /root/0421.site"), "connected to the broker");
   });
 });

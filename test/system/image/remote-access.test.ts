@@ -156,7 +156,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
 
   await step("the shop opens as in the tutorial, with a spare card in the depot", async (t) => {
     await type(
-      `trivet fleet init shop --host ${OFFICE}; trivet fleet enrol 0421; mkdir .ssh; ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519`,
+      `trivet fleet init shop --host ${OFFICE}; trivet site create 0421; mkdir .ssh; ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519`,
     );
     await office.run(`/${FLEET}/server/install.sh`);
     await appendFile(
@@ -168,7 +168,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
     await untilShown("trivet fleet status", /^0421 +ok +applied +- +- +3 /m);
     await cp(projectPath("examples/till.yaml"), join(home, "till_1.yaml"));
     writeNodeImage(join(home, "till.tar"), "node:24-alpine");
-    await type("trivet fleet install till_1.yaml till.tar --soak 0s");
+    await type("trivet update deploy till_1.yaml till.tar --soak 0s");
     await customer.buy();
     await t.rejects(
       type(`curl --max-time 3 http://${SUBNET}.50:30080/sales`),
@@ -196,7 +196,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
 
     const [printed, url = "", kubeconfig, proxy] = await start(
       t,
-      "trivet fleet connect 0421",
+      "trivet site connect 0421",
     )(/^Connected.*Dashboard +(\S+).*KUBECONFIG=(\S+).*(-o ProxyCommand='.*').*\n/s);
     t.comment(printed);
     await type(`KUBECONFIG=${kubeconfig} helm install demo ${projectPath("test/system/image/chart")}`);
@@ -219,8 +219,8 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
     "a reader changes nothing by any service, and a writer only the namespace default",
     async (t) => {
       const hire = async (name: string, role: string): Promise<string> => {
-        await type(`mkdir -p ${name}/secrets; trivet fleet keygen ${name}/secrets/operator.key
-        trivet fleet grant ${name} --key ${name}/secrets/operator.key.pem --role ${role}
+        await type(`mkdir -p ${name}/secrets; trivet key create --signing ${name}/secrets/operator.key
+        trivet grant create ${name} --key ${name}/secrets/operator.key.pem --role ${role}
         cp fleet.json ${name}; cp ${name}.grant ${name}/secrets/operator.grant`);
         await untilShown(`cd ${name}; trivet --site 0421 status`, /^HA: yes/);
         return `cd ${name}; trivet --site 0421`;
@@ -232,10 +232,10 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
       const impersonating = "--as=system:admin --as-group=system:masters delete deploy till";
       await t.rejects(type(`${ana} kubectl ${impersonating}`), /Forbidden/);
       await t.rejects(type(`${ana} sql 'DELETE FROM sale'`), /Permission denied/);
-      await t.rejects(type("cd ana; trivet fleet connect 0421 --ssh till-1"), /ssh needs the admin role/);
+      await t.rejects(type("cd ana; trivet site connect 0421 --ssh till-1"), /ssh needs the admin role/);
       await type(`${cy} kubectl create configmap notes`);
       await t.rejects(type(`${cy} kubectl create configmap notes -n kube-system`), /forbidden/);
-      t.match(await type("trivet fleet revoke ana"), "All sites have confirmed it.");
+      t.match(await type("trivet grant revoke ana"), "All sites have confirmed it.");
       await t.rejects(type(`${ana} status`), /revoked/);
     },
   );
@@ -253,7 +253,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
     customer.during(t, async () => {
       await type("trivet --site 0421 node transfer --node till-2");
       for (const nth of [2, 1, 3]) {
-        t.match(await type(`trivet --site 0421 restart till-${nth}`), "has restarted");
+        t.match(await type(`trivet --site 0421 node restart till-${nth}`), "has restarted");
         await untilHealthy();
       }
     }),
@@ -301,7 +301,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
       );
       await untilShown("trivet --site 0421 recover", /No recovery is needed/);
 
-      t.comment(await type("trivet fleet stolen 0421 till-2"));
+      t.comment(await type("trivet site rekey 0421 --stolen till-2"));
       await prepareCard(6);
       await plugIn(machines, box(6));
       await untilHealthy();

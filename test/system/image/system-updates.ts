@@ -23,11 +23,11 @@ const MIRROR = "/etc/containerd/certs.d/_default/hosts.toml";
  * flashed system under the next number. The broken one has a kernel, but nothing else.
  */
 const MAKE_ARTIFACTS = `trivet() { "$NODE" "$BUNDLE" "$@"; }
-cp "$SYSTEM" www/flashed.tvt; trivet artifact sign www/flashed.tvt
+cp "$SYSTEM" www/flashed.tvt; trivet update sign www/flashed.tvt
 tar -xf www/flashed.tvt
 old=$(ls root_* | tr -dc 0-9) version=$(sed -n 's/.*"version": "\\(.*\\)+.*/\\1/p' manifest.json)
 good=$((old + 1)) broken=$((old + 2))
-pack() { gzip -1 < $1 > root_$2.gz; rm $1; trivet artifact build $1.tvt root_$2.gz --kind system --name system --version $version+$2 --number $2; }
+pack() { gzip -1 < $1 > root_$2.gz; rm $1; trivet update create $1.tvt root_$2.gz --kind system --name system --version $version+$2 --number $2; }
 gunzip -c root_$old.gz | dd of=good conv=sparse bs=1M status=none
 mkdir kernel; debugfs -R 'rdump /boot kernel' good
 sed "s/$old/$broken/" kernel/boot/system-$old.cfg > kernel/boot/system-$broken.cfg; rm kernel/boot/system-$old.cfg
@@ -39,7 +39,7 @@ done
 pack good $good
 mkdir -p tree/DEBIAN tree/usr/share/till; echo 1 > tree/usr/share/till/version
 printf 'Package: till\nVersion: 1\nArchitecture: all\nMaintainer: a <a@localhost>\nDescription: a till\n' > tree/DEBIAN/control
-dpkg-deb --build --root-owner-group tree till_1_all.deb; trivet artifact build till.tvt till_1_all.deb`;
+dpkg-deb --build --root-owner-group tree till_1_all.deb; trivet update create till.tvt till_1_all.deb`;
 
 /** Installs a package, and then new systems, on a running box. */
 export async function testSystemUpdates(
@@ -56,7 +56,7 @@ export async function testSystemUpdates(
   /** Resolves with the status at the end of the installation. */
   const install = async (name: string, version: string, meanwhile?: () => Promise<void>): Promise<string> => {
     const startMs = performance.now();
-    await box.run(`systemd-run trivet firmware install /data/${name}.tvt`);
+    await box.run(`systemd-run trivet update install /data/${name}.tvt`);
     await meanwhile?.();
     await untilShown(
       box,
@@ -64,7 +64,7 @@ export async function testSystemUpdates(
       new RegExp(`"manifest":\\{"name":"\\w+","version":"[^"]*${version}"`),
     );
     t.comment(`${name}: ${Math.round((performance.now() - startMs) / 1_000)} s`);
-    return untilShown(box, "trivet firmware status", /Installed/);
+    return untilShown(box, "trivet update status", /Installed/);
   };
   const running = async (): Promise<number> =>
     Number(await box.run(". /etc/os-release; echo $IMAGE_VERSION"));

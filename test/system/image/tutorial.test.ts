@@ -90,7 +90,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
   await step("head office starts", async (t) => {
     await type("fleet init");
     t.match(await type("server/install.sh"), "are running");
-    await type("fleet enrol");
+    await type("site create");
     await appendFile(office.pathOf(`${FLEET}/fleet.yaml`), blocks("yaml").join(""));
   });
 

@@ -64,7 +64,7 @@ t.test("trivet dev --kubernetes runs three nodes, and leaves nothing behind", as
   t.match(await sh(`${kubectl} --context node-2`), "node-1");
   const [, pid] = /node-2 starting, process (\d+)/.exec(printed) ?? [];
   const inBox = `nsenter -t ${pid} -m -n -w ${process.execPath} ${BUNDLE}`;
-  t.match(await sh(`${inBox} access create till && ${inBox} kubeconfig`), "current-context: site.address");
+  t.match(await sh(`${inBox} token create till && ${inBox} kubeconfig`), "current-context: site.address");
   t.match(await sh(`${kubectl} --server=https://10.77.0.50:6443`), "node-1", "at the site address");
 
   const other = spawn("nsenter", [...enter, ...devArgs, `${directory}/other`, "--nodes", "1"], {

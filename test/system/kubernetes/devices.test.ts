@@ -23,11 +23,11 @@ t.test("devices and the operator reach a site that runs Kubernetes", async (t) =
     const [program = "", ...args] = [...enter, ...command];
     return (await promisify(execFile)(program, args, { cwd: shop.directory, timeout: 90_000 })).stdout;
   };
-  const fleet = (...args: readonly string[]) => outside(process.execPath, BUNDLE, "fleet", ...args);
+  const trivet = (...args: readonly string[]) => outside(process.execPath, BUNDLE, ...args);
   const broker = await Mosquitto.start({ address, enter, port: 1884, users: null });
   t.teardown(() => broker.end());
-  await fleet("init", "shop", "--broker", broker.url);
-  await fleet("enrol", "0421");
+  await trivet("fleet", "init", "shop", "--broker", broker.url);
+  await trivet("site", "create", "0421");
   const flags = [
     "--site-file",
     join(shop.directory, "secrets/0421.site"),
@@ -52,16 +52,8 @@ t.test("devices and the operator reach a site that runs Kubernetes", async (t) =
   await t.test(
     "a session at the site address survives a power cut of the box that has that address",
     async (t) => {
-      const token = await one.trivet(
-        "access",
-        "create",
-        "fridge",
-        "--role",
-        "writer",
-        "--topics",
-        "fridge/#",
-      );
-      await writeFile(join(shop.directory, "ca.pem"), await one.trivet("authority"));
+      const token = await one.trivet("token", "create", "fridge", "--role", "writer", "--topics", "fridge/#");
+      await writeFile(join(shop.directory, "ca.pem"), await one.trivet("key", "show", "--ca"));
       const flags = ["-h", SITE_ADDRESS, "-p", "1883", "--cafile", "ca.pem", "-t", "fridge/1", "-q", "1"];
       const device = (program: string, ...more: readonly string[]) =>
         outside("timeout", "10", program, ...flags, "-u", "any", "-P", token, ...more);

@@ -10,7 +10,7 @@ import { listOf, podOf, podSpecOf } from "./workloads.ts";
 
 needPrograms("etcdctl");
 
-const WARNING = /Run: trivet recovery-key export/;
+const WARNING = /Run: trivet key export --recovery/;
 const SECURITY = readFileSync(projectPath("docs/security.md"), "utf8");
 
 t.test("secure defaults", async (t) => {
@@ -80,9 +80,9 @@ t.test("secure defaults", async (t) => {
   await step("status warns until the recovery key is exported", async (t) => {
     await one.kubectl(`create secret generic a --from-literal=pin=${before}`);
     t.match(await two.trivet("status"), WARNING);
-    await t.rejects(one.trivet("recovery-key", "export", join(shop.directory, "missing/key")), /ENOENT/);
+    await t.rejects(one.trivet("key", "export", "--recovery", join(shop.directory, "missing/key")), /ENOENT/);
     t.match(await one.trivet("status"), WARNING);
-    await one.trivet("recovery-key", "export", recoveryKey);
+    await one.trivet("key", "export", "--recovery", recoveryKey);
     t.equal(statSync(recoveryKey).mode & 0o777, 0o600);
     await untilStatus(two, WARNING, false);
   });
@@ -126,14 +126,14 @@ t.test("secure defaults", async (t) => {
       for (const box of fresh) box.boot();
       await newOne.untilHealthy(3);
       await newOne.trivet("restore", "--yes", backup);
-      await untilStatus(newTwo, /Cannot read the Secrets: .*trivet recovery-key import/);
+      await untilStatus(newTwo, /Cannot read the Secrets: .*trivet key import --recovery/);
       const mistyped = join(shop.directory, "mistyped");
       writeFileSync(
         mistyped,
         readFileSync(recoveryKey, "utf8").replace(/.$/m, (digit) => (digit === "0" ? "1" : "0")),
       );
-      await t.rejects(newOne.trivet("recovery-key", "import", mistyped), /typing error/);
-      await newOne.trivet("recovery-key", "import", recoveryKey);
+      await t.rejects(newOne.trivet("key", "import", "--recovery", mistyped), /typing error/);
+      await newOne.trivet("key", "import", "--recovery", recoveryKey);
       for (const box of fresh) t.equal(await readSecrets(box), `${before} ${after}`);
       await newOne.untilHealthy(3);
       t.match(await newOne.trivet("status"), WARNING, "the new cluster's own key is not exported yet");

@@ -206,7 +206,7 @@ t.test("three boxes with Kubernetes", async (t) => {
     const image = join(shop.directory, "node.tar");
     writeNodeImage(image, "node:24-alpine");
     t.equal(await one.trivet("image", "import", image), "Imported node.tar on this box.");
-    const token = await one.trivet("access", "create", "till", "--role", "writer");
+    const token = await one.trivet("token", "create", "till", "--role", "writer");
     await one.kubectl(`create secret generic trivet-access-writer --from-literal=token=${token}`);
     await one.apply(TILL);
     const asker = podSpecOf(
@@ -442,7 +442,7 @@ t.test("three boxes with Kubernetes", async (t) => {
     t.strictSame(await readyPods(one, "asker", 1), asker, "and has not restarted");
 
     const token = join(shop.directory, "token");
-    writeFileSync(token, await eventually("a join token", () => one.trivet("token", "create")), {
+    writeFileSync(token, await eventually("a join token", () => one.trivet("token", "create", "--join")), {
       mode: 0o600,
     });
     spare.boot("--token-file", token);

@@ -68,8 +68,8 @@ t.test("trivet doctor on two boxes", async (t) => {
     const key = await readFile(keyFile, "utf8");
     const [, identity = ""] = (await readFile(join(agent.directory, "identity.key"), "utf8")).split("\n");
     const [joinToken, accessToken] = await Promise.all([
-      output("token", "create"),
-      output("access", "create", "till", "--role", "reader"),
+      output("token", "create", "--join"),
+      output("token", "create", "till", "--role", "reader"),
     ]);
     const long = [key, Buffer.from(key, "hex").toString("base64"), identity, joinToken, accessToken];
     const short = (): string => randomBytes(6).toString("hex");

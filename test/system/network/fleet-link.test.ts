@@ -18,11 +18,11 @@ const LINKED = /Connected to the fleet broker/;
 
 t.test("a site whose leader cannot reach the fleet broker connects through another box", async (t) => {
   const desk = t.testdir({});
-  const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd: desk });
+  const trivet = (...args: readonly string[]) => runTrivet(args, { cwd: desk });
   const broker = 3;
   const url = `mqtt://127.77.0.${broker + 1}:${MQTT_PORT}`;
-  await fleet("init", "shop", "--broker", url);
-  const enrolled = await fleet("enrol", "0421");
+  await trivet("fleet", "init", "shop", "--broker", url);
+  const enrolled = await trivet("site", "create", "0421");
   t.equal(enrolled.code, 0, enrolled.stderr);
   const { network, cluster, siteBrokers } = await startVirtualCluster(
     t,

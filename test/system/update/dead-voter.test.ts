@@ -9,7 +9,7 @@ t.test("an update waits for a dead voter until it is replaced", async (t) => {
   const office = await HeadOffice.open(t);
   const site = await LocalSite.start(t, office, 4, []);
   const leader = await site.cluster.untilLed();
-  await operate(leader, "fleet", "join", await office.enrol("0421"));
+  await operate(leader, "site", "join", await office.enrol("0421"));
   const members = await until("three boxes vote", WAIT_MS, async () => {
     const { members } = await leader.status();
     return members.map(({ role }) => role).join() === "voter,voter,voter,learner" ? members : null;

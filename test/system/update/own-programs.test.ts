@@ -34,12 +34,12 @@ t.test("a box updates the operator's own programs", async (t) => {
   };
   const rollOut = (file: string) => {
     const flags = "--to www --steps 100 --soak 0s".split(" ");
-    return office.attempt("fleet", "install", file, "--at", office.url, ...flags);
+    return office.attempt("update", "deploy", file, "--at", office.url, ...flags);
   };
   const installAsRoot = async (file: string): Promise<string> => {
-    await office.run("artifact", "build", `${file}.tvt`, file);
+    await office.run("update", "create", `${file}.tvt`, file);
     await host.put(office.path(`${file}.tvt`), "root/next.tvt");
-    return sh(host, "trivet firmware install /root/next.tvt || true");
+    return sh(host, "trivet update install /root/next.tvt || true");
   };
   const untilTillRuns = () => eventually("the till runs", () => sh(host, "systemctl is-active till"), 30_000);
 
@@ -117,7 +117,7 @@ t.test("a box updates the operator's own programs", async (t) => {
     });
     await sh(host, "apt-get remove -y job");
     await untilSoftware("job", undefined);
-    t.match(await sh(host, "trivet firmware status"), /^Installed: till 7$/m);
+    t.match(await sh(host, "trivet update status"), /^Installed: till 7$/m);
   });
 
   await t.test("a new system lacks the packages that the document no longer names", async (t) => {

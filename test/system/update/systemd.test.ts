@@ -53,8 +53,8 @@ t.test("a fleet of three sites updates its agents", async (t) => {
   const step = stepsOf(t);
   const install = (version: string, edit = "", ...flags: readonly string[]) =>
     office.attempt(
-      "fleet",
-      "install",
+      "update",
+      "deploy",
       repackAgent(office.directory, version, edit),
       "--to",
       "www",
@@ -170,7 +170,7 @@ t.test("a fleet of three sites updates its agents", async (t) => {
     const [file = ""] = (await readdir(office.directory)).filter((name) =>
       /^trivet_0\.4\.0.*rollout$/.test(name),
     );
-    t.match(await office.attempt("fleet", "undo", file), {
+    t.match(await office.attempt("rollout", "undo", file), {
       code: 3,
       output: /Restored the previous document/,
     });

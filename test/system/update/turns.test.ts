@@ -22,7 +22,7 @@ t.test("three boxes install what the fleet's document names", async (t) => {
   const office = await HeadOffice.open(t);
   const site = await LocalSite.start(t, office, 3, []);
   const { cluster } = site;
-  await operate(await cluster.untilLed(), "fleet", "join", await office.enrol("0421"));
+  await operate(await cluster.untilLed(), "site", "join", await office.enrol("0421"));
   await writeFile(office.path("large"), randomBytes(3_000_000));
   await writeFile(office.path("small"), "till");
   const build = (name: string, version: string, ...flags: readonly string[]) =>
@@ -74,7 +74,7 @@ t.test("three boxes install what the fleet's document names", async (t) => {
   });
 
   await t.test("bad input is reported, and changes nothing", async (t) => {
-    await office.run("artifact", "keygen", "other.key");
+    await office.run("key", "create", "--signing", "other.key");
     const longer = await build("longer", "1");
     await appendFile(office.path("www/longer-1.tvt"), "more");
     const software = {
@@ -136,7 +136,7 @@ t.test("three boxes install what the fleet's document names", async (t) => {
     });
     await t.rejects(asAgent, { code: "refused", message: /is older than the installed/ });
     site.setScript("");
-    const asRoot = runTrivet(["firmware", "install", path, "--socket", site.socketOf(agent, "root")]);
+    const asRoot = runTrivet(["update", "install", path, "--socket", site.socketOf(agent, "root")]);
     await site.starveInstallers(12_000);
     t.equal((await asRoot).stdout, "till 3 is installed.\n", "also if the installer gets no CPU for a while");
   });

@@ -69,7 +69,7 @@ t.test("a workload that refers to an access Secret gets a token", async (t) => {
   await publish({ till: await build("till", "2", "writer"), menu });
   t.equal(await tokenOf("writer"), token, "an update keeps the token, so running pods keep their access");
 
-  await box.trivet("access", "revoke", "workload.default.writer");
+  await box.trivet("token", "revoke", "workload.default.writer");
   const revoked = token;
   token = await eventually("the token is replaced", async () => {
     const found = await tokenOf("writer");
@@ -88,5 +88,5 @@ t.test("a workload that refers to an access Secret gets a token", async (t) => {
   t.strictSame([await tokenOf("writer"), await write(token)], ["", "401"], "nothing needs it any more");
   t.equal(await write(await tokenOf("reader")), "403");
   await publish({});
-  t.notMatch(await box.trivet("access", "list"), "workload");
+  t.notMatch(await box.trivet("token", "list"), "workload");
 });

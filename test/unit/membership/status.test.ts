@@ -292,7 +292,7 @@ t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
   });
   t.match(
     describeHealth(outcast.cluster),
-    /^no quorum: 1 of 3 voters.*needs a join token.*run `trivet token create`/,
+    /^no quorum: 1 of 3 voters.*needs a join token.*run `trivet token create --join`/,
   );
   t.notMatch(
     describeHealth(outcast.cluster),
@@ -303,7 +303,7 @@ t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
   const apart = describeHealth(buildStatus({ ...rest, keyMismatches, replica: alone }).cluster);
   t.match(
     apart,
-    /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create`/,
+    /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create --join`/,
   );
   const lost = { ...replica, leader: null, peers: null };
   const strangers = ["9".repeat(32)];

@@ -294,7 +294,7 @@ t.test("a rollout changes the tokens only at the sites that it has reached", asy
   );
 });
 
-t.test("trivet artifact build and trivet fleet add", async (t) => {
+t.test("trivet update create and trivet update add", async (t) => {
   const map = "apiVersion: v1\nkind: ConfigMap\nmetadata: { name: a }\n";
   const cwd = t.testdir({
     "menu_31.yaml": `---\n# empty\n---\n${map}mode: 0644\nday: 2027-01-01\n`,
@@ -305,15 +305,15 @@ t.test("trivet artifact build and trivet fleet add", async (t) => {
   });
   const run = (...args: readonly string[]) => runTrivet(args, { cwd });
   const build = (file: string) =>
-    run("artifact", "build", `${file.split("_")[0]}.tvt`, file, "--key", "artifact.key");
-  await run("artifact", "keygen", "artifact.key");
+    run("update", "create", `${file.split("_")[0]}.tvt`, file, "--key", "artifact.key");
+  await run("key", "create", "--signing", "artifact.key");
   t.match(await build("hook_1.yaml"), { code: 2, stderr: /ConfigMap a is a Helm hook.*--no-hooks/ });
   t.match(await build("nameless_1.yaml"), { code: 2, stderr: /object 1 lacks/ });
   t.match(await build("menu_31.yaml"), { code: 0, stdout: /^menu 31, for any board\n {2}kind workload/ });
   t.match(await readObjects(join(cwd, "menu.tvt")), [{ mode: 0o644, day: "2027-01-01" }]);
   t.match((await build("till_12_arm64.deb")).stdout, /^till 12, for arm64\n {2}kind packages/);
   for (const name of ["menu", "till", "till"])
-    t.equal((await run("fleet", "add", `${name}.tvt`, "--at", "https://files.example/")).code, 0);
+    t.equal((await run("update", "add", `${name}.tvt`, "--at", "https://files.example/")).code, 0);
   const text = await readFile(join(cwd, "fleet.yaml"), "utf8");
   t.match(text, /^# All shops.*# since July\n/s, "the comments stay");
   const { software, rules } = load(text) as FleetDocument;

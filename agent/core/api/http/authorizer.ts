@@ -154,7 +154,7 @@ export class Authorizer {
 function noToken(): TrivetError {
   return new TrivetError(
     "no-token",
-    "Access token required. Send it as a Bearer token or as the Basic auth password. Create one with `trivet access create`.",
+    "Access token required. Send it as a Bearer token or as the Basic auth password. Create one with `trivet token create`.",
   );
 }
 

@@ -121,7 +121,7 @@ export async function openOrRepairStorage(options: OpenOptions): Promise<Storage
 
 /** Builds the error for a single-node cluster, where no other node has the data. */
 function lastReplica(error: TrivetError, { restoreWith }: Remedy): TrivetError {
-  const advice = `No other node has this data. Move the data directory aside, restart the agent, and run \`trivet restore\` with ${restoreWith}. Then create new tokens, and run \`trivet fleet join\` if the site is in a fleet.`;
+  const advice = `No other node has this data. Move the data directory aside, restart the agent, and run \`trivet restore\` with ${restoreWith}. Then create new tokens, and run \`trivet site join\` if the site is in a fleet.`;
   return new TrivetError(error.code, `${error.message} ${advice}`, { cause: error });
 }
 

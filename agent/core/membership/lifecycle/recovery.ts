@@ -210,7 +210,7 @@ function stillHasLeader(): TrivetError {
 function keyMismatch(nodeId: string): TrivetError {
   return new TrivetError(
     "unheard-nodes",
-    `Node ${nodeId.slice(0, 8)} uses a different cluster key. Nothing was changed. If \`trivet status\` on that node shows a healthy cluster, this node was removed: run \`trivet token create\` there to rejoin. Otherwise, give all nodes the same key.`,
+    `Node ${nodeId.slice(0, 8)} uses a different cluster key. Nothing was changed. If \`trivet status\` on that node shows a healthy cluster, this node was removed: run \`trivet token create --join\` there to rejoin. Otherwise, give all nodes the same key.`,
   );
 }
 

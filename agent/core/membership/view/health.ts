@@ -86,7 +86,7 @@ function more(failures: number): string {
 const NAMES_MAX = 3;
 
 const GET_TOKEN =
-  "To get a join token, run `trivet token create` on another node. Save the token as /etc/credstore/trivet-token and restart the service, or use --token-file FILE.";
+  "To get a join token, run `trivet token create --join` on another node. Save the token as /etc/credstore/trivet-token and restart the service, or use --token-file FILE.";
 
 /** Returns advice for a node that may have been removed from its cluster, or null if no other node uses a different cluster key. */
 export function describeRemoved(keyMismatches: readonly string[]): readonly Problem[] | null {

@@ -114,7 +114,7 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
     if (!known.isProvisional && clock.nowMs() >= knownEndMs) {
       logger.log(
         "warn",
-        "No node accepted the join token, so it is ignored. To join, check that the cluster is reachable and restart with a new token (trivet token create).",
+        "No node accepted the join token, so it is ignored. To join, check that the cluster is reachable and restart with a new token (trivet token create --join).",
         { cluster },
       );
       return known;
@@ -122,7 +122,7 @@ export async function fetchKeysWithToken(options: TokenFetchOptions): Promise<Cl
     if (known.isProvisional && tries++ % LOG_EVERY === 0)
       logger.log(
         "warn",
-        "No node has accepted the join token yet. If it is used up or expired, create a new one (trivet token create).",
+        "No node has accepted the join token yet. If it is used up or expired, create a new one (trivet token create --join).",
         { brokers: brokers.map(({ url }) => url) },
       );
     return AGAIN;

@@ -24,7 +24,7 @@ const LEADERLESS_MS = 2_000;
 const FETCH_PAUSE_MS = 3_000;
 
 export const NO_CLUSTER_KEY =
-  "This node has only a provisional key, so it cannot join other boxes. Put a cluster key (see `trivet key`) in /etc/credstore/trivet-key and restart the service, or use --key FILE.";
+  "This node has only a provisional key, so it cannot join other boxes. Put a cluster key (see `trivet key create`) in /etc/credstore/trivet-key and restart the service, or use --key FILE.";
 
 interface KeyManagerOptions extends KeyFetchOptions {
   readonly objects: ObjectsService;

@@ -59,7 +59,7 @@ const DEVICE_TOKEN = object({
   hash: required(
     "The hash of the token or password.",
     text(
-      "the token's hash, as trivet fleet token writes it",
+      "the token's hash, as trivet token create --device writes it",
       (hash) => SHA256.test(hash) || isPasswordHash(hash),
     ),
   ),
@@ -94,7 +94,7 @@ export type SendConfig = Parsed<typeof SEND_CONFIG>;
 
 const SOFTWARE_ENTRY = object({
   from: required("The URL of the artifact's file.", text("an http:// or https:// URL", isWebUrl)),
-  sha256: required("The hash of that file.", text("64 hex digits, as trivet fleet add writes them", SHA256)),
+  sha256: required("The hash of that file.", text("64 hex digits, as trivet update deploy writes them", SHA256)),
   bytes: required("The size of that file.", integer(1)),
   version: optional("The artifact's version, for display only.", v.string()),
   attempt: optional(

@@ -14,7 +14,7 @@ export interface CureOptions extends Pick<Context, "scope" | "logger"> {
   readonly nodeId: string;
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
   readonly membership: Pick<Membership, "status" | "objects" | "remove" | "keys">;
-  /** The path of a file from `trivet fleet enrol`, or null. It enrols a new site, or replaces the credentials if it has an order. */
+  /** The path of a file from `trivet site create`, or null. It enrols a new site, or replaces the credentials if it has an order. */
   readonly siteFile: string | null;
 }
 

@@ -9,7 +9,7 @@ import { parseSigningKey, parseTrustedKey } from "../signature.ts";
 
 const PUBLIC_KEY = converted("an Ed25519 public key in PEM format", (pem) => parseTrustedKey(pem, "The key"));
 
-/** A site's identity and credentials, as created by `trivet fleet enrol`. They never expire. See also `BrokerAccess`. */
+/** A site's identity and credentials, as created by `trivet site create`. They never expire. See also `BrokerAccess`. */
 const ENROLMENT = object({
   fleet: NAME,
   site: NAME,
@@ -58,7 +58,7 @@ export function parseEnrolment(siteFile: string): Enrolment {
 function unusable(reason: string): TrivetError {
   return new TrivetError(
     "enrolment-unusable",
-    `Invalid site file (${reason}). Create one with \`trivet fleet enrol\`.`,
+    `Invalid site file (${reason}). Create one with \`trivet site create\`.`,
   );
 }
 

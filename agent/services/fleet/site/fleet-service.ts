@@ -87,7 +87,7 @@ export class FleetService implements Service {
     throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
   }
 
-  /** Enrols the site with a file from `trivet fleet enrol`. `fault` says why the site cannot connect to the broker, or is null. */
+  /** Enrols the site with a file from `trivet site create`. `fault` says why the site cannot connect to the broker, or is null. */
   async #join(siteFile: string): Promise<{ readonly joined: true; readonly fault: string | null }> {
     const site = await this.#load();
     return { joined: true, fault: await site.linkFault(await site.join(siteFile)) };

@@ -257,7 +257,7 @@ export class TunnelServer {
     );
     if (expiresMs <= nowMs)
       throw refused(
-        `The grant of ${name} expired at ${new Date(expiresMs).toISOString()}, and the site's time is ${new Date(nowMs).toISOString()}. Renew it with trivet fleet grant.`,
+        `The grant of ${name} expired at ${new Date(expiresMs).toISOString()}, and the site's time is ${new Date(nowMs).toISOString()}. Renew it with trivet grant create.`,
       );
     const role = access === "reader" && includesRole(grant.role, "reader") ? "reader" : grant.role;
     if (includesRole(role, NEEDED_ROLES[service])) return role;

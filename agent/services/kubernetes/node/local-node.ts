@@ -244,7 +244,7 @@ export class LocalNode {
       .then(() => "", messageOf);
     if (!/no matching (?:key|prefix)/.test(reason)) return;
     const message =
-      "their key is missing. Run `trivet recovery-key import FILE` with the backup's recovery key, or with kubernetes-secret-keys from an old data directory. If both are lost, see docs/security.md.";
+      "their key is missing. Run `trivet key import --recovery FILE` with the backup's recovery key, or with kubernetes-secret-keys from an old data directory. If both are lost, see docs/security.md.";
     throw new TrivetError("kubernetes-api", message);
   }
 

@@ -69,7 +69,7 @@ export class SecretKeys {
   warnings({ secretKeys }: Roster): readonly string[] {
     return secretKeys.some(({ id, isExported }) => !isExported && this.#known.has(id))
       ? [
-          "A backup's Secrets cannot be restored on new boxes without the recovery key. Run: trivet recovery-key export FILE",
+          "A backup's Secrets cannot be restored on new boxes without the recovery key. Run: trivet key export --recovery FILE",
         ]
       : [];
   }
