@@ -39,6 +39,7 @@ export function byTopic<Item extends { readonly name: string }>(
   topics: readonly Topic[],
   items: readonly Item[],
   render: (items: readonly Item[]) => readonly string[],
+  heading = "##",
 ): readonly string[] {
   for (const { name } of items) {
     const count = topics.filter(({ names }) => names.test(name)).length;
@@ -46,7 +47,7 @@ export function byTopic<Item extends { readonly name: string }>(
       throw new Error(`${name} matches ${count} topics in test/reference/, but must match one.`);
   }
   return topics.flatMap(({ title, names, introduction = "" }) => [
-    `## ${title}`,
+    `${heading} ${title}`,
     introduction,
     ...render(items.filter(({ name }) => names.test(name))),
   ]);

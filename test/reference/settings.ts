@@ -4,8 +4,8 @@ import { byTopic, code, codeBlock, joinPage, sentence, type Topic } from "./mark
 import type { ReferencePage } from "./page.ts";
 
 const INTRODUCTION = [
-  `This page lists every setting of the agent, the program that runs on each box. All settings are optional. On an installed box, put yours
-into \`/etc/trivet/trivet.yaml\`, and run \`systemctl restart trivet\`:`,
+  `This page lists every setting of the agent, the program that runs on each box: first the [common ones](#common-settings), and then the
+[advanced ones](#advanced). All settings are optional. On an installed box, put yours into \`/etc/trivet/trivet.yaml\`, and run \`systemctl restart trivet\`:`,
   codeBlock("yaml", ["name: shop-17", "cluster: shop", "labels: { domain: cabinet-2 }"]),
   "A setting can come from five places. The first place that has a value wins:",
   `1. A flag of \`trivet agent\`, such as \`--log-level debug\`.
@@ -19,17 +19,27 @@ and where each value comes from.`,
   "Write durations as `500ms`, `60s`, `1m30s`, `12h` or `7d`, and sizes as a number of bytes. To give a setting several values, write a\nYAML list, repeat the flag, or separate the values with commas in the variable.",
 ];
 
+/** The settings that most users need, in the order in which the page shows them. The others follow under "Advanced". */
+const COMMON: readonly Setting<unknown>[] = [
+  ...[SETTINGS.name, SETTINGS.cluster, SETTINGS.data, SETTINGS.labels, SETTINGS.timeZone, SETTINGS.logLevel],
+  ...[SETTINGS.key, SETTINGS.tokenFile, SETTINGS.mqtt, SETTINGS.peers, SETTINGS.voter],
+  ...[SETTINGS.http, SETTINGS.https, SETTINGS.siteAddress, SETTINGS.deviceMqtt, SETTINGS.capture],
+  ...[SETTINGS.backupDirectory, SETTINGS.backupTo, SETTINGS.backupRecipient],
+  ...[SETTINGS.kubernetes, SETTINGS.addons],
+  ...[SETTINGS.siteFile, SETTINGS.remoteAccess, SETTINGS.updateWindow, SETTINGS.updateChannel],
+];
+const ADVANCED = Object.values<Setting<unknown>>(SETTINGS).filter((setting) => !COMMON.includes(setting));
+
 const TOPICS: readonly Topic[] = [
-  { title: "The node", names: /^(?:data|name|cluster|time-zone|label|log-level)$/ },
-  { title: "Joining a cluster", names: /^(?:key|token|peer|mqtt|discovery|bootstrap-|certificate-)/ },
-  { title: "Voters and elections", names: /^voter$|heartbeat|^election-/ },
-  { title: "The HTTP API", names: /^(?:http|socket|site-address|request-|query-|body-)/ },
-  { title: "Storage and the stream", names: /^(?:log-retain|disk-|capture|stream-)/ },
+  { title: "Joining a cluster", names: /^(?:token|peer-|mqtt-|discovery|bootstrap-|certificate-)/ },
+  { title: "Elections", names: /heartbeat|^election-/ },
+  { title: "The HTTP API", names: /^(?:http|socket|request-|query-|body-)/ },
+  { title: "Storage and the stream", names: /^(?:log-retain|disk-|stream-)/ },
   { title: "Backups", names: /^backup-/ },
-  { title: "Kubernetes", names: /^(?:kubernetes|addons|dns-)/ },
+  { title: "Kubernetes", names: /^(?:kubernetes-|dns-)/ },
   { title: "The etcd API", names: /^etcd/ },
   { title: "MQTT devices", names: /^device-/ },
-  { title: "Fleet and remote access", names: /^(?:site-file|fleet-|remote-|tunnel-|app-dir|restart-)/ },
+  { title: "Fleet and remote access", names: /^(?:fleet-|tunnel-|app-dir|restart-)/ },
   { title: "Updates", names: /^(?:update-|upgrade-|artifact-|installer-)/ },
 ];
 
@@ -46,11 +56,20 @@ export const SETTINGS_PAGE: ReferencePage = {
   render: () =>
     joinPage("Settings", [
       ...INTRODUCTION,
-      ...byTopic<Setting<unknown>>(TOPICS, Object.values(SETTINGS), (settings) => settings.flatMap(describe)),
+      "## Common settings",
+      ...COMMON.flatMap((setting) => describe(setting, "###")),
+      "## Advanced",
+      "Most sites never change these settings.",
+      ...byTopic(
+        TOPICS,
+        ADVANCED,
+        (settings) => settings.flatMap((setting) => describe(setting, "####")),
+        "###",
+      ),
     ]),
 };
 
-function describe(setting: Setting<unknown>): readonly string[] {
+function describe(setting: Setting<unknown>, heading: string): readonly string[] {
   const { name, fileKey = name, kind, doc, remote = "never", isSecret } = setting;
   const facts = [
     `Default: ${describeDefault(setting)}.`,
@@ -59,7 +78,7 @@ function describe(setting: Setting<unknown>): readonly string[] {
     FROM_FLEET[remote],
     ...(isSecret ? ["The value is a secret, so `trivet config show` hides it."] : []),
   ];
-  return [`### ${fileKey}`, sentence(doc), facts.map((fact) => `- ${fact}`).join("\n")];
+  return [`${heading} ${fileKey}`, sentence(doc), facts.map((fact) => `- ${fact}`).join("\n")];
 }
 
 function describeDefault({ name, kind, defaultOf }: Setting<unknown>): string {
