@@ -5,6 +5,7 @@ import { describeBytes } from "../core/placement/score.ts";
 import { printable } from "../platform/text.ts";
 import { drawTable } from "../platform/text-table.ts";
 import type { DevicesReport } from "../services/devices/device-broker.ts";
+import { formatVersion } from "../services/fleet/document/format-version.ts";
 import { describeNote, problemIdOf } from "../services/fleet/site/fleet-note.ts";
 import type { FleetReport, SoftwareReport } from "../services/fleet/site/fleet-report.ts";
 import {
@@ -132,7 +133,7 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
 function fleetLines(report: FleetReport | null): readonly string[] {
   if (report === null) return [];
   const { site, state, seen } = report;
-  const versions = `version ${seen.fleet ?? "-"}${seen.site === null ? "" : `, site version ${seen.site}`}`;
+  const versions = `version ${formatVersion(seen.fleet ?? "-")}${seen.site === null ? "" : `, site version ${formatVersion(seen.site)}`}`;
   return [printable(`site ${site}: ${state}, ${versions}`), ...softwareLines(report)];
 }
 

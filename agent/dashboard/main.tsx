@@ -1,6 +1,7 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
 import { entryOf, problemsOf } from "../core/membership/view/problems.ts";
+import { formatVersion } from "../services/fleet/document/format-version.ts";
 import { describeNote, problemIdOf } from "../services/fleet/site/fleet-note.ts";
 import { listProblems } from "../services/reports.ts";
 import { Boxes, OwnScore } from "./boxes.tsx";
@@ -85,7 +86,8 @@ function Fleet({ report }: { readonly report: Overview["fleet"] }): preact.JSX.E
     <section class="wide">
       <h2>Fleet</h2>
       <p>
-        Site {site}: {state}. Fleet document: {seen.fleet ?? "none"}. Site document: {seen.site ?? "none"}.
+        Site {site}: {state}. Fleet document: {formatVersion(seen.fleet ?? "none")}. Site document:{" "}
+        {formatVersion(seen.site ?? "none")}.
       </p>
     </section>
   );

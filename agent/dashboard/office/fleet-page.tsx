@@ -1,5 +1,6 @@
 import { useEffect } from "preact/hooks";
 import type { Counts, FleetView, SiteLine } from "../../head-office/database/views.ts";
+import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { formatCount, toneOf } from "./format.ts";
 import { usePolled } from "./use-polled.ts";
 
@@ -111,7 +112,8 @@ function Rollout({ rollout }: Pick<FleetView, "rollout">): preact.JSX.Element | 
 }
 
 function Versions({ versions }: Pick<FleetView, "versions">): preact.JSX.Element {
-  const lists = { Agent: versions.agent, Software: versions.software, "Fleet document": versions.document };
+  const documents = versions.document.map(([version, sites]) => [formatVersion(version), sites] as const);
+  const lists = { Agent: versions.agent, Software: versions.software, "Fleet document": documents };
   return (
     <section class="wide" aria-labelledby="versions">
       <h2 id="versions">Versions in use</h2>

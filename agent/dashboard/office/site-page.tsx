@@ -1,5 +1,6 @@
 import { useEffect } from "preact/hooks";
 import type { SiteView } from "../../head-office/database/views.ts";
+import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { formatAge, formatCount, toneOf } from "./format.ts";
 import { usePolled } from "./use-polled.ts";
 
@@ -67,7 +68,7 @@ function softwareOf({ report, agent, document }: SiteView): Pairs {
   const installed = Object.entries(report.software ?? {}).map(
     ([name, version]) => [name, `${version}`] as const,
   );
-  return [["Agent", agent ?? "-"], ["Fleet document", document ?? "none"], ...installed];
+  return [["Agent", agent ?? "-"], ["Fleet document", formatVersion(document ?? "none")], ...installed];
 }
 
 function backlogOf({ report, receivedMs, backlog }: SiteView): Pairs {

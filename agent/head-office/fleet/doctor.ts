@@ -10,6 +10,7 @@ import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { BrokerAccess } from "../../services/fleet/broker-stream.ts";
 import { parseBrokerUrl } from "../../services/fleet/broker-url.ts";
 import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
+import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { PRIVATE_BYTES_MAX } from "../../services/fleet/private-message.ts";
 import { parseEnrolment } from "../../services/fleet/site/enrolment.ts";
 import { fleetTopics, SITE_READS } from "../../services/fleet/site/uplink.ts";
@@ -216,8 +217,8 @@ class BrokerChecks {
     const [version, wanted] = [(bytes && copy.open(bytes)?.content.version) ?? 0, newest.content.version];
     return [
       version >= wanted
-        ? ok(`The broker has version ${version}.`)
-        : problem(`The broker has lost version ${wanted}.`),
+        ? ok(`The broker has version ${formatVersion(version)}.`)
+        : problem(`The broker has lost version ${formatVersion(wanted)}.`),
     ];
   }
 

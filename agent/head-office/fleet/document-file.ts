@@ -15,6 +15,7 @@ import { parseJsonObject } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { checkDocument, type FleetDocument } from "../../services/fleet/document/fleet-document.ts";
+import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { toText } from "./fleet-file.ts";
 
 /** The operator's copy of the fleet-wide document. Commands use this file unless they are given another. */
@@ -40,7 +41,7 @@ export async function recordVersion(path: string, text: string, version: number)
   if (readTextFile(path) === text) return replaceFileAt(path, withFields(text, { version }));
   throw new TrivetError(
     "conflict",
-    `${path} was edited while this command ran. Version ${version} does not include those edits. Set \`version: ${version}\` in the file.`,
+    `${path} was edited while this command ran. Version ${formatVersion(version)} does not include those edits. Set \`version: ${version}\` in the file.`,
   );
 }
 

@@ -10,6 +10,7 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { connectToBroker } from "../../services/fleet/broker-stream.ts";
 import { desiredBroker } from "../../services/fleet/document/desired-state.ts";
 import { type FleetDocument, sealValue, signDocument } from "../../services/fleet/document/fleet-document.ts";
+import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import { DOCUMENT_FILE, formatYaml, parseDocument, recordVersion, UNPUBLISHED } from "./document-file.ts";
 import { refreshEditorSchema } from "./editor-schema.ts";
@@ -77,7 +78,7 @@ export async function publish(args: ParsedArguments): Promise<number> {
     // The list must be signed with the current key, and the broker may have lost it.
     if (wanted.site === undefined) await publishRevocations(broker, newKey ?? key);
     const trust = await followAuthorities(wanted, args);
-    const done = `Published version ${version}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
+    const done = `Published version ${formatVersion(version)}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
     const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);
     const sites = (await pollSites(broker, wanted, args)).map(([site, polled]) =>
       progressOf(site, polled, sent),
@@ -204,11 +205,12 @@ export function assertKnown(path: string, wanted: FleetDocument, { fleet, sites 
 /** Requires the file to be based on the published version, so that two operators do not overwrite each other's changes. */
 function assertBased(path: string, { version, site }: FleetDocument, before: FleetDocument | null): void {
   if (before === null || before.version === version) return;
-  const based = version === UNPUBLISHED ? "has no base version" : `is based on version ${version}`;
+  const based =
+    version === UNPUBLISHED ? "has no base version" : `is based on version ${formatVersion(version)}`;
   const get = `trivet fleet get${site === undefined ? "" : ` ${site}`}`;
   throw new TrivetError(
     "conflict",
-    `${path} ${based}, but version ${before.version} has been published. Nothing was published.\nMerge the output of ${get} into the file and set \`version: ${before.version}\`, or overwrite with --replace.`,
+    `${path} ${based}, but version ${formatVersion(before.version)} has been published. Nothing was published.\nMerge the output of ${get} into the file and set \`version: ${before.version}\`, or overwrite with --replace.`,
   );
 }
 

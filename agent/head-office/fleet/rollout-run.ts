@@ -9,6 +9,7 @@ import { parseJsonObject } from "../../platform/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ruleMatches } from "../../services/fleet/document/desired-state.ts";
+import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { type Fleet, knownFleet } from "./fleet-file.ts";
 import { Resender } from "./resender.ts";
@@ -100,7 +101,7 @@ class RolloutRun {
     let sites: readonly SiteProgress[] | null = [];
     for (const step of rollout.steps) {
       if (sites === null || step.version < this.#reached) continue;
-      log(`${step.label}: version ${step.version}, soak time ${describeTime(soakMs)}`);
+      log(`${step.label}: version ${formatVersion(step.version)}, soak time ${describeTime(soakMs)}`);
       await this.#save();
       if (step.version > this.#reached) await broker.publish("", bytesOf(step));
       this.#reached = step.version;
@@ -117,7 +118,7 @@ class RolloutRun {
     const current = await this.#current(broker);
     if (!current) throw new TrivetError("conflict", "Nothing to undo: this rollout has not started.");
     if (current !== rollout.undo) await broker.publish("", bytesOf(rollout.undo));
-    log(`undo: version ${rollout.undo.version}`);
+    log(`undo: version ${formatVersion(rollout.undo.version)}`);
     const sent = sentDocument("fleet", rollout.undo.version, bytesOf(rollout.undo));
     const endMs = performance.now() + Math.min(deadlineMs, UNDO_WAIT_MS);
     for (let isFirst = true; ; isFirst = false) {

@@ -5,6 +5,7 @@ import { count } from "../../platform/count.ts";
 import { printable } from "../../platform/text.ts";
 import { drawTable } from "../../platform/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
+import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { keyIdsOf, knownSite } from "./fleet-file.ts";
@@ -133,8 +134,8 @@ function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): 
     site,
     health,
     state,
-    seen?.fleet,
-    seen?.site,
+    formatVersion(seen?.fleet ?? "-"),
+    formatVersion(seen?.site ?? "-"),
     nodes,
     agent,
     describeSoftware(software) || "-",
@@ -176,7 +177,7 @@ function formatSummary(sites: readonly SiteStatus[], newest: number | undefined)
       .filter((text) => !text.startsWith("0 "))
       .join(", ");
   const total = count(sites.length, "site");
-  const subject = newest === undefined ? "State" : `Version ${newest}`;
+  const subject = newest === undefined ? "State" : `Version ${formatVersion(newest)}`;
   return `${total}: ${tally("health", CONDITIONS)}. ${subject}: ${tally("state", STATES)}.`;
 }
 

@@ -3,6 +3,7 @@ import { type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { FleetDocument } from "../../services/fleet/document/fleet-document.ts";
+import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
 import type { PolledSite } from "./fleet-broker.ts";
 import { type Fleet, keyIdsOf } from "./fleet-file.ts";
@@ -110,5 +111,8 @@ export function assertAcceptable(
     ? "If you did not publish that version, your key was stolen: publish with --new-key"
     : `Set \`version: ${highest}\` in the file and publish with --replace`;
   if (ahead.length > 0)
-    throw refusal(ahead, `version ${version} (the highest version reported is ${highest}).\n${remedy}`);
+    throw refusal(
+      ahead,
+      `version ${formatVersion(version)} (the highest version reported is ${formatVersion(highest)}).\n${remedy}`,
+    );
 }

@@ -2,6 +2,7 @@ import type { Settings } from "../../core/config/settings.ts";
 import { readTrustedKeys } from "../fleet/artifact-policy.ts";
 import { parseChannel } from "../fleet/document/channel-document.ts";
 import { DOCUMENT_BYTES_MAX, refused } from "../fleet/document/fleet-document.ts";
+import { formatVersion } from "../fleet/document/format-version.ts";
 import { findSigners, verifySigned } from "../fleet/signature.ts";
 import { changeState, type StateStore } from "./site-state.ts";
 import { openUrl, type WebContext } from "./web.ts";
@@ -43,7 +44,7 @@ export async function pollChannel({
       findSigners("channel", stored.signed, stored.signatures, keys).length > 0;
     if (isBinding && !stored.signed.equals(signed) && document.version <= stored.document.version)
       throw refused(
-        `version ${document.version} is not newer than the site's version ${stored.document.version}`,
+        `version ${formatVersion(document.version)} is not newer than the site's version ${formatVersion(stored.document.version)}`,
       );
     return { ...state, channel };
   });

@@ -7,6 +7,7 @@ import { promisify } from "node:util";
 import { connectAsync } from "mqtt";
 import t, { type Test } from "tap";
 import { type FleetDocument, signDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
+import { formatVersion } from "../../../agent/services/fleet/document/format-version.ts";
 import type { FleetReport } from "../../../agent/services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
@@ -114,7 +115,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     t.strictSame(countLines(), counts, "no node logs the new leader");
     const reports = await Promise.all(sites.flatMap(({ agents }) => agents.map(reportOf)));
     t.equal(new Set(reports.map((report) => report?.etag)).size, 1, "all nine report the same ETag");
-    t.match(await trivet("fleet", "status"), new RegExp(`0421 +ok +applied +${version}`));
+    t.match(await trivet("fleet", "status"), new RegExp(`0421 +ok +applied +${formatVersion(version)}`));
     const { stdout } = await runTrivet(["config", "show", "--origin", ...first.adminFlags]);
     t.match(stdout, /^log-level +error +fleet$/m);
     t.match(stdout, /^name +n1 +--name$/m);
@@ -122,7 +123,7 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     const shown = await runTrivet(["config", "show", "--origin", ...(own?.adminFlags ?? [])]);
     t.match(shown.stdout, /^log-level +info +--log-level$/m, "a local setting takes precedence");
     const status = await runTrivet(["status", "--api", first.url]);
-    t.match(status.stdout, new RegExp(`^fleet +site 0421: applied, version ${version}`, "m"));
+    t.match(status.stdout, new RegExp(`^fleet +site 0421: applied, version ${formatVersion(version)}`, "m"));
   });
 
   await t.test("a change is applied immediately", async (t) => {

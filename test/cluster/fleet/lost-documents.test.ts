@@ -127,7 +127,7 @@ void t.test("a site gets its documents from the collector after the broker has l
   );
   const { signedMs } = JSON.parse(await desk.read("published/revoked.json"));
   await box.untilStatus("the revoked grants", (status) => Object(status).fleet?.revokedMs === signedMs);
-  await desk.until("fleet status", /Version \d+: 1 applied/);
+  await desk.until("fleet status", /Version [\d-]+T[\d:]+Z: 1 applied/);
 
   await desk.setVat(7);
   await desk.run("fleet publish");

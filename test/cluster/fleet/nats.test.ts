@@ -56,7 +56,7 @@ t.test("a fleet runs on three NATS servers, and goes on when one is killed", asy
 
   await desk.setVat(20);
   await desk.run("fleet publish");
-  await desk.until("fleet status", /2 ok\. Version \d+: 1 unknown, 2 applied/);
+  await desk.until("fleet status", /2 ok\. Version [\d-]+T[\d:]+Z: 1 unknown, 2 applied/);
   for (const site of ["0007", "0421"])
     t.match(
       await desk.run(`--site ${site} sql`, "SELECT 'sold ' || count(*) FROM sale"),

@@ -221,7 +221,7 @@ t.test("publish takes the sites' reports into account", async (t) => {
     const { run, documents } = await scriptedFleet(t, mosquitto.url, 2, (site) =>
       site === "0002" ? ahead : {},
     );
-    const refused = { code: 1, stderr: /0002 would reject version \d+.*\n.*version: 5000000000/ };
+    const refused = { code: 1, stderr: /0002 would reject version [\d-]+T[\d:]+Z.*\n.*version: 5000000000/ };
     t.match(await run(...PUBLISH), refused);
     t.match(await run("rollout", "create", "fleet.yaml"), refused);
     t.strictSame(documents, []);

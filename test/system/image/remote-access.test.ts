@@ -28,7 +28,7 @@ needPrograms("dnsmasq", "ssh", "ssh-keygen", "helm", "kubectl", "chromium");
 const run = promisify(execFile);
 const [SUBNET, OFFICE, FLEET] = ["192.168.1", "203.0.113.1", "root/shop"];
 const [WAIT_MS, POLL_MS] = [900_000, 3_000];
-const HEALTHY = /^0421 +ok +applied +\d+ +- +3 /m;
+const HEALTHY = /^0421 +ok +applied +[\d-]+T[\d:]+Z +- +3 /m;
 
 function inNetwork({ place }: DebianHost, script: string): Promise<{ readonly stdout: string }> {
   return run("nsenter", [`--net=${place.namespace}`, "sh", "-ec", script]);

@@ -127,7 +127,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
       await cutPower(machines, box);
       t.ok(await sell("Thank you!"), box.name);
       await plugIn(machines, box);
-      await untilShown("fleet status", /^0421 +ok +applied +\d+ +- +3 /m);
+      await untilShown("fleet status", /^0421 +ok +applied +[\d-]+T[\d:]+Z +- +3 /m);
     }
   });
 

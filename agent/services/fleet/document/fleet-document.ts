@@ -94,7 +94,7 @@ export type SendConfig = Parsed<typeof SEND_CONFIG>;
 
 const SOFTWARE_ENTRY = object({
   from: required("The URL of the artifact's file.", text("an http:// or https:// URL", isWebUrl)),
-  sha256: required("The hash of that file.", text("64 hex digits, as trivet update deploy writes them", SHA256)),
+  sha256: required("The hash of that file.", text("64 hex digits, as trivet update add writes them", SHA256)),
   bytes: required("The size of that file.", integer(1)),
   version: optional("The artifact's version, for display only.", v.string()),
   attempt: optional(

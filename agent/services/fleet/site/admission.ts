@@ -12,6 +12,7 @@ import {
   refused,
   type SendConfig,
 } from "../document/fleet-document.ts";
+import { formatVersion } from "../document/format-version.ts";
 import { findSigners, idOfKey, parseSignedJson, parseTrustedKey, type SignedJson } from "../signature.ts";
 import { appTexts } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
@@ -215,7 +216,7 @@ function assertNext(content: FleetDocument, name: DocumentName, enrolment: Enrol
     throw refused(`the document is for ${whose}, but this is site ${enrolment.site} of ${enrolment.fleet}`);
   if (version <= present)
     throw refused(
-      `version ${version} is not newer than the site's version ${present}. Publish the current document again with --replace`,
+      `version ${formatVersion(version)} is not newer than the site's version ${formatVersion(present)}. Publish the current document again with --replace`,
     );
 }
 
