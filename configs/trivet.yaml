@@ -24,9 +24,9 @@
 # credential). The value must be a file path. (TRIVET_KEY)
 #key:
 
-# Join token for a new node (see `trivet token create --join`). Prefer --token-file, because other users of
-# this machine can see flags. The value must be only letters, digits, dashes and underscores.
-# (TRIVET_TOKEN)
+# Join token for a new node (see `trivet token create --join`). Prefer --token-file, because other
+# users of this machine can see flags. The value must be only letters, digits, dashes and
+# underscores. (TRIVET_TOKEN)
 #token:
 
 # File with the join token, needed only until the node has the cluster key (systemd default: the

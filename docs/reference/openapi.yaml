@@ -1938,7 +1938,7 @@ paths:
             type: integer
         - name: password-hash
           in: query
-          description: The hash of a password that takes the token's place, as `trivet access create --password-file` sends it. It needs `topics`.
+          description: The hash of a password that takes the token's place, as `trivet token create --password-file` sends it. It needs `topics`.
           schema:
             type: string
       responses:
@@ -2201,7 +2201,7 @@ paths:
         content:
           application/json:
             schema:
-              description: The site file that `trivet fleet enrol` has written.
+              description: The site file that `trivet site create` has written.
               type: object
               additionalProperties: {}
       responses:
@@ -2338,7 +2338,7 @@ components:
     bearer:
       type: http
       scheme: bearer
-      description: An access token from `trivet access create`.
+      description: An access token from `trivet token create`.
     basic:
       type: http
       scheme: basic
