@@ -79,14 +79,14 @@ t.test("init refuses bad input, and leaves nothing behind", async (t) => {
 });
 
 t.test("fleet.yaml names a JSON Schema that it satisfies, and publishing keeps that current", async (t) => {
-  const { fleet, path, read } = desk(t.testdir());
-  t.match(await fleet("init", "shop", "--broker", "mqtt://127.0.0.1:1"), { code: 0 });
+  const { trivet, path, read } = desk(t.testdir());
+  t.match(await trivet("fleet", "init", "shop", "--broker", "mqtt://127.0.0.1:1"), { code: 0 });
   const document = await read("fleet.yaml");
   const [, file = ""] = /^# yaml-language-server: \$schema=(.+)\n/.exec(document) ?? [];
   const schema = await read(file);
   t.ok(new Ajv().validate(JSON.parse(schema), load(document)));
   await writeFile(path(file), "{}");
-  await fleet("publish");
+  await trivet("fleet", "publish");
   t.equal(await read(file), schema);
 });
 
