@@ -12,16 +12,11 @@ groups:
         for: 10m
         annotations:
           summary: "No fault tolerance: writes stop if one more box fails. Run `trivet status`."
-      - alert: TrivetNodeCondition
-        expr: trivet_node_conditions > 0
+      - alert: TrivetProblem
+        expr: max by (job, severity) (trivet_problems{severity!="notice"}) > 0
         for: 10m
         annotations:
-          summary: "{{ $labels.instance }} has a problem. Run `trivet status` on that box."
-      - alert: TrivetKubernetesTrouble
-        expr: max by (job) (trivet_kubernetes_problems) > 0
-        for: 10m
-        annotations:
-          summary: "Kubernetes has a problem. Run `trivet status`."
+          summary: "The site has a problem ({{ $labels.severity }}). Run `trivet status`."
       - alert: TrivetBackupIsOld
         expr: time() - trivet_backup_last_success_timestamp_seconds > 2 * 86400
         annotations:

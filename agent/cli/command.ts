@@ -259,9 +259,9 @@ export const EXIT_CODE = {
   done: 0,
   failed: 1,
   wrongUsage: 2,
-  /** From `trivet status --check`: the cluster works, but has a problem. */
+  /** The worst problem is a warning: the cluster works, but needs attention. */
   degraded: 3,
-  /** From `trivet status --check`: the cluster cannot accept writes. */
+  /** The worst problem is critical: the cluster cannot accept writes. */
   noQuorum: 4,
   /** EX_CONFIG of sysexits.h. */
   wrongConfiguration: 78,

@@ -5,7 +5,7 @@ import type { StatusResponse } from "./format-status.ts";
 
 /** Parses a `/status` response. Throws the error from `errorFromResponse` if the response is anything but an agent's status. */
 export function parseStatus(response: ApiResponse): StatusResponse {
-  return parseResponse<StatusResponse>(response, "node", "cluster", "raft", "members", "links");
+  return parseResponse<StatusResponse>(response, "problems", "node", "cluster", "raft", "members", "links");
 }
 
 /** Rejects with the errors of `getApi` and `parseStatus`. */

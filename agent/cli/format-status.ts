@@ -1,51 +1,27 @@
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/membership/view/agent-status.ts";
-import { type Problem, problemsOf } from "../core/membership/view/problems.ts";
 import { describeTime } from "../core/placement/plan/explain.ts";
 import { describeBytes } from "../core/placement/score.ts";
 import { printable } from "../platform/text.ts";
 import { drawTable } from "../platform/text-table.ts";
 import type { DevicesReport } from "../services/devices/device-broker.ts";
 import { formatVersion } from "../services/fleet/document/format-version.ts";
-import { describeNote, problemIdOf } from "../services/fleet/site/fleet-note.ts";
 import type { FleetReport, SoftwareReport } from "../services/fleet/site/fleet-report.ts";
-import {
-  describeBoxState,
-  formatPrograms,
-  type KubernetesReport,
-  kubernetesProblems,
-} from "../services/kubernetes/report.ts";
-import { listProblems, type ServiceReports } from "../services/reports.ts";
-import { type StreamReport, streamProblems } from "../services/stream-report.ts";
-import { withPointers } from "./troubleshooting.ts";
+import { describeBoxState, formatPrograms, type KubernetesReport } from "../services/kubernetes/report.ts";
+import type { ServiceReports } from "../services/reports.ts";
+import type { StreamReport } from "../services/stream-report.ts";
+import { formatProblems } from "./troubleshooting.ts";
 
 /** The response of `/status`. */
 export type StatusResponse = AgentStatus & ServiceReports;
-
-/** Lists every problem that `formatStatus` shows. */
-export function statusProblems(status: StatusResponse): readonly Problem[] {
-  return [...summaryProblems(status.cluster), ...listProblems(status.cluster, status)];
-}
-
-/** A summary such as `waiting: ...` is itself the problem if no other line explains it. */
-function summaryProblems({ health, problems }: AgentStatus["cluster"]): readonly Problem[] {
-  return health.startsWith("HA: ") || problems.length > 0
-    ? []
-    : [{ id: "the-cluster-is-not-ready", text: health }];
-}
 
 /** Formats the output of `trivet status`, with the most important lines first. */
 export function formatStatus(status: StatusResponse): string[] {
   const { node, cluster, raft, members, links } = status;
   const leader = raft.leader ? raft.leader.name || raft.leader.nodeId : "none";
-  const failover = [
-    ...(status.failover?.notes ?? []).map(printable),
-    ...withPointers(problemsOf("failover-does-not-work", status.failover?.problems)),
-  ];
+  const failover = (status.failover?.notes ?? []).map(printable);
   return [
-    ...withPointers([
-      summaryProblems(cluster)[0] ?? { text: cluster.health },
-      ...cluster.problems.map(({ id, text }) => ({ id, text: `- ${text}` })),
-    ]),
+    printable(cluster.health),
+    ...formatProblems(status.problems),
     "",
     `node     ${printable(node.name)} (${node.id}), version ${status.version}, up ${formatDuration(node.uptimeMs)}`,
     `cluster  ${printable(cluster.name)} (${cluster.id ?? "not joined yet"})`,
@@ -92,15 +68,11 @@ function streamLines(report: StreamReport): readonly string[] {
       : "";
   const size = `${describeBytes(bytes - unsentBytes)} of ${describeBytes(limitBytes)}${unsent}`;
   const summary = `${last === 0 ? "no messages" : `messages ${first} to ${last}`}, ${size}; captures ${captured.join(", ") || "no table"}`;
-  const problems = [...streamProblems(report), ...(behind?.lost ? [`${behind.lost} of them are gone.`] : [])];
-  return withPointers([{ text: summary }, ...problemsOf("the-stream-misses-changes", problems)]);
+  return [printable(summary), ...(behind?.lost ? [`${behind.lost} unread messages are gone.`] : [])];
 }
 
-function deviceLines({ url, clients, problems }: DevicesReport): readonly string[] {
-  return withPointers([
-    { text: `${url}, ${clients} connected to this box` },
-    ...problemsOf("devices-reach-a-limit", problems),
-  ]);
+function deviceLines({ url, clients }: DevicesReport): readonly string[] {
+  return [printable(`${url}, ${clients} connected to this box`)];
 }
 
 function kubernetesLines(report: KubernetesReport | null): readonly string[] {
@@ -124,12 +96,11 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
       ),
     ),
     ...[`Add-ons: ${report.addons.join(", ") || "none"}`, ...ties].map(printable),
-    ...withPointers(kubernetesProblems(report)),
     "",
   ];
 }
 
-/** Formats a site's fleet state and problems. Returns no lines if the cluster is not in a fleet. */
+/** Formats a site's fleet state. Returns no lines if the cluster is not in a fleet. */
 function fleetLines(report: FleetReport | null): readonly string[] {
   if (report === null) return [];
   const { site, state, seen } = report;
@@ -137,12 +108,9 @@ function fleetLines(report: FleetReport | null): readonly string[] {
   return [printable(`site ${site}: ${state}, ${versions}`), ...softwareLines(report)];
 }
 
-function softwareLines({ software, notes }: SoftwareReport): readonly string[] {
+function softwareLines({ software }: SoftwareReport): readonly string[] {
   const installed = describeSoftware(software);
-  return withPointers([
-    ...(installed ? [{ text: `installed: ${installed}` }] : []),
-    ...notes.map((note) => ({ id: problemIdOf(note), text: describeNote(note) })),
-  ]);
+  return installed ? [printable(`installed: ${installed}`)] : [];
 }
 
 /** Returns a list such as `menu 31; trivet 0.3, 0.4`. */

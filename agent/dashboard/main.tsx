@@ -1,12 +1,11 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
-import { entryOf, problemsOf } from "../core/membership/view/problems.ts";
+import { worstSeverity } from "../core/membership/view/problems.ts";
 import { formatVersion } from "../services/fleet/document/format-version.ts";
-import { describeNote, problemIdOf } from "../services/fleet/site/fleet-note.ts";
-import { listProblems } from "../services/reports.ts";
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
+import { ProblemList, TONES } from "./problem-list.tsx";
 import { SqlBox } from "./sql-box.tsx";
 import { type Overview, useOverview } from "./use-overview.ts";
 
@@ -20,22 +19,11 @@ const STATES = {
   bad: { label: "no writes", colour: "#c0291f" },
   stale: { label: "no response", colour: "#5b6573" },
 } as const;
-type State = keyof typeof STATES;
-
-function stateOf({ status, nodes, kubernetes, failover }: Overview): State {
-  const { cluster, unready, node } = status;
-  if (cluster.failuresTolerated < 0 || unready.leader !== null) return "bad";
-  const isWhole =
-    nodes.every(({ isUp }) => isUp) &&
-    node.conditions.length === 0 &&
-    !failover?.problems.length &&
-    kubernetes?.isWell !== false;
-  return isWhole && cluster.health.startsWith("HA: ") ? "good" : "fair";
-}
 
 function Dashboard(): preact.JSX.Element {
   const { overview, fault } = useOverview();
-  const state = fault !== null || overview === null ? "stale" : stateOf(overview);
+  const state =
+    fault !== null || overview === null ? "stale" : TONES[worstSeverity(overview.status.problems)];
   const name = overview?.status.cluster.name ?? "Trivet";
   useEffect(() => {
     const { label, colour } = STATES[state];
@@ -60,7 +48,7 @@ function Dashboard(): preact.JSX.Element {
         </p>
       </header>
       <main>
-        <Attention overview={overview} />
+        <ProblemList problems={overview.status.problems} />
         <Boxes overview={overview} />
         <Kubernetes report={overview.kubernetes} />
         <Fleet report={overview.fleet} />
@@ -93,12 +81,11 @@ function Fleet({ report }: { readonly report: Overview["fleet"] }): preact.JSX.E
   );
 }
 
-/** The installed versions, and the updates that are under way or were rolled back. */
+/** The installed versions. */
 function Software({ report }: { readonly report: Overview["update"] }): preact.JSX.Element | null {
-  const lines = [
-    ...Object.entries(report?.software ?? {}).map(([name, versions]) => `Installed: ${name} ${versions}`),
-    ...(report?.notes ?? []).filter((note) => !problemIdOf(note)).map(describeNote),
-  ];
+  const lines = Object.entries(report?.software ?? {}).map(
+    ([name, versions]) => `Installed: ${name} ${versions}`,
+  );
   if (lines.length === 0) return null;
   return (
     <section class="wide">
@@ -149,31 +136,3 @@ function Events({ overview: { status, events } }: { readonly overview: Overview 
 }
 
 render(<Dashboard />, document.body);
-
-/** Lists the problems from all parts of the agent, one per line. Hidden if there are none. */
-function Attention({ overview }: { readonly overview: Overview }): preact.JSX.Element | null {
-  // `cluster.problems` lists unreachable voters but not other unreachable nodes.
-  const missing = overview.nodes.filter(({ isUp, role }) => !isUp && role !== "voter");
-  const found = [
-    ...listProblems(overview.status.cluster, overview),
-    ...problemsOf(
-      "a-node-is-unreachable",
-      missing.map(({ name, id }) => `${name || id.slice(0, 8)} is unreachable.`),
-    ),
-  ];
-  const problems = new Map(found.map(({ id, text }) => [text, id]));
-  if (problems.size === 0) return null;
-  return (
-    <section class="wide attention" aria-labelledby="attention">
-      <h2 id="attention">Needs attention</h2>
-      <ul>
-        {[...problems].map(([text, id]) => (
-          <li key={text}>
-            {text}
-            <small class="soft">See {entryOf(id)}</small>
-          </li>
-        ))}
-      </ul>
-    </section>
-  );
-}

@@ -1,6 +1,7 @@
 import { isDeepStrictEqual } from "node:util";
 import type { Settings } from "../core/config/settings.ts";
 import type { AgentStatus } from "../core/membership/view/agent-status.ts";
+import type { Problem } from "../core/membership/view/problems.ts";
 import type { Service, ServiceRoute } from "../core/membership/view/service.ts";
 import type { StreamService, StreamState } from "../core/replica/stream-service.ts";
 import { HEAD_OFFICE, type StreamLimits } from "../core/store/data/stream.ts";
@@ -81,7 +82,7 @@ export class ClusterStream implements Service {
     text.gauge("trivet_stream_bytes", "Size of the messages in the stream.", report.bytes);
   }
 
-  problems(): readonly string[] {
+  problems(): readonly Problem[] {
     const report = this.status();
     return report === null ? [] : streamProblems(report);
   }

@@ -133,7 +133,7 @@ function followFleet(
   updates: UpdateService,
   { backupMs, serveApi }: Pick<FleetSiteOptions, "backupMs" | "serveApi">,
 ): FleetService {
-  const { settings, live, manager, access, membership, services, keys } = node;
+  const { settings, live, manager, access, membership, keys } = node;
   return new FleetService({
     ...node,
     serveApi,
@@ -160,7 +160,6 @@ function followFleet(
     siteFile: settings.siteFile,
     keepaliveS: () => settings.fleetKeepaliveS,
     names: () => membership.names,
-    serviceProblems: () => services.problems(),
   });
 }
 
@@ -180,6 +179,7 @@ async function serveApi(node: ServiceContext): Promise<ApiServer & Service> {
     sql: observer.timed(membership.sql),
     database: membership.database,
     control: membership,
+    fullStatus: () => membership.fullStatus(),
     score: () => membership.score(),
     limits: settings,
     settings: () => live.describe(),
@@ -284,6 +284,7 @@ function observeNode(node: ServiceContext): Observer {
   handleLagRequests(bus, status);
   return new Observer({
     status,
+    fullStatus: () => membership.fullStatus(),
     score: () => membership.score(),
     nodes: async () => {
       const lags = await findLags(bus, status());

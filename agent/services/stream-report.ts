@@ -1,3 +1,5 @@
+import { createProblem, type Problem } from "../core/membership/view/problems.ts";
+
 /** The stream's section of `/status`. */
 export interface StreamReport {
   /** The ids of the oldest and the newest message. */
@@ -15,13 +17,24 @@ export interface StreamReport {
   readonly behind: { readonly reader: string; readonly lost: number } | null;
 }
 
-/** Describes the stream's problems. The texts contain no numbers, because the site sends a new report whenever a text changes. */
-export function streamProblems({ missing, behind }: StreamReport): readonly string[] {
+export function streamProblems({ missing, behind }: StreamReport): readonly Problem[] {
   const fate = behind?.lost ? "is full, and is deleting messages" : "is half full of messages";
   return [
-    ...missing.map(
-      (table) => `The table ${table} is not captured: it does not exist, or has no primary key.`,
+    ...missing.map((table) =>
+      createProblem(
+        "a-table-is-not-captured",
+        `tables/${table}`,
+        `The table ${table} is not captured: it does not exist, or has no primary key.`,
+      ),
     ),
-    ...(behind ? [`The stream ${fate} that ${behind.reader} has not read.`] : []),
+    ...(behind
+      ? [
+          createProblem(
+            "the-stream-is-filling-up",
+            "stream",
+            `The stream ${fate} that ${behind.reader} has not read.`,
+          ),
+        ]
+      : []),
   ];
 }

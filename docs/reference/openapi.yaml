@@ -1453,10 +1453,10 @@ paths:
                 type: object
                 properties:
                   problems:
-                    description: The number of findings that are problems.
+                    description: The number of problems that need attention.
                     type: integer
-                  findings:
-                    description: What the checks have found.
+                  results:
+                    description: What the checks have found. The optional fields are present for a problem.
                     type: array
                     items:
                       type: object
@@ -1465,17 +1465,37 @@ paths:
                           description: The name of the check.
                           type: string
                         result:
-                          description: '`skipped` means that the check could not run, or does not apply.'
+                          description: A problem's severity. `skipped` means that the check could not run, or does not apply.
                           type: string
                           enum:
                             - ok
-                            - problem
                             - skipped
+                            - critical
+                            - warning
+                            - notice
                         text:
-                          description: A message for a person. For a problem, it includes the remedy.
+                          description: A message for a person.
                           type: string
                         id:
                           $ref: '#/components/schemas/ProblemId'
+                        severity:
+                          description: A `critical` problem stops writes. A `warning` needs a person if it lasts. A `notice` can wait.
+                          type: string
+                          enum:
+                            - critical
+                            - warning
+                            - notice
+                        subject:
+                          description: >-
+                            What has the problem: a box's name, or a part of the site such as `cluster`, `fleet`, `apps/NAME` or
+                            `software/NAME`.
+                          type: string
+                        remedy:
+                          description: What to do, for someone at the box.
+                          type: string
+                        digest:
+                          description: For a refused document, its hash. For a change that has failed, the `etag` of the documents that asked for it.
+                          type: string
                         see:
                           description: Where the problem's entry is in the documentation on that box.
                           type: string
@@ -1485,7 +1505,7 @@ paths:
                         - text
                 required:
                   - problems
-                  - findings
+                  - results
         default:
           $ref: '#/components/responses/Error'
   /hardware:
@@ -2627,6 +2647,11 @@ components:
         version:
           description: The agent's version.
           type: string
+        problems:
+          description: The problems of the site, worst first. Judge its health by these alone.
+          type: array
+          items:
+            $ref: '#/components/schemas/Problem'
         node:
           $ref: '#/components/schemas/NodeStatus'
         cluster:
@@ -2711,6 +2736,7 @@ components:
           additionalProperties: {}
       required:
         - version
+        - problems
         - node
         - cluster
         - raft
@@ -2724,6 +2750,100 @@ components:
         - build
         - http
         - store
+    Problem:
+      description: Something that is wrong, or under way.
+      type: object
+      properties:
+        id:
+          $ref: '#/components/schemas/ProblemId'
+        severity:
+          description: A `critical` problem stops writes. A `warning` needs a person if it lasts. A `notice` can wait.
+          type: string
+          enum:
+            - critical
+            - warning
+            - notice
+        subject:
+          description: 'What has the problem: a box''s name, or a part of the site such as `cluster`, `fleet`, `apps/NAME` or `software/NAME`.'
+          type: string
+        text:
+          description: What is wrong, as a message for a person.
+          type: string
+        digest:
+          description: For a refused document, its hash. For a change that has failed, the `etag` of the documents that asked for it.
+          type: string
+        remedy:
+          description: What to do, for someone at the box.
+          type: string
+      required:
+        - id
+        - severity
+        - subject
+        - text
+        - remedy
+    ProblemId:
+      description: A kind of problem. It is also the anchor of the problem's entry in [Troubleshooting](../troubleshooting.md).
+      type: string
+      enum:
+        - the-cluster-is-not-ready
+        - there-is-no-quorum
+        - the-cluster-accepts-no-writes
+        - a-node-is-unreachable
+        - too-few-nodes-vote
+        - a-node-is-catching-up
+        - a-node-is-stuck
+        - a-log-is-full
+        - a-node-has-no-cluster-key
+        - nodes-use-different-keys
+        - there-are-two-clusters
+        - a-node-was-removed
+        - two-agents-share-an-identity
+        - a-disk-is-nearly-full
+        - a-disk-is-full
+        - a-snapshot-does-not-fit
+        - a-disk-is-failing
+        - a-disk-is-slow
+        - data-is-corrupt
+        - a-database-page-is-corrupt
+        - a-replica-has-diverged
+        - a-node-is-rejoining
+        - logs-conflict
+        - a-backup-fails
+        - the-etcd-quota-is-exceeded
+        - the-agent-does-not-respond
+        - the-settings-are-invalid
+        - a-key-file-is-corrupt-or-exposed
+        - a-clock-is-wrong
+        - a-broker-is-unreachable-or-slow
+        - multicast-is-blocked
+        - the-kernel-cannot-run-kubernetes
+        - kubernetes-is-not-healthy
+        - the-recovery-key-is-not-exported
+        - an-add-on-is-disabled
+        - a-box-ignores-its-address-range
+        - failover-does-not-work
+        - a-table-is-not-captured
+        - the-stream-is-filling-up
+        - devices-reach-a-limit
+        - a-document-is-refused
+        - a-document-is-partly-ignored
+        - a-signing-key-is-revoked
+        - a-change-has-failed
+        - a-change-is-incomplete
+        - a-box-overrides-the-fleet
+        - an-update-is-running
+        - an-update-is-pending
+        - the-update-channel-has-expired
+        - an-app-is-unhealthy
+        - an-app-has-not-confirmed
+        - head-office-is-unreachable
+        - head-office-is-behind
+        - head-office-lacks-data
+        - a-site-does-not-report
+        - a-site-lacks-a-document
+        - a-site-trusts-an-unknown-key
+        - a-site-has-an-unknown-problem
+        - the-fleets-broker-fails-a-check
     NodeStatus:
       description: The node that responds.
       type: object
@@ -2760,11 +2880,6 @@ components:
           type:
             - string
             - 'null'
-        conditions:
-          description: This node's problems, each with its remedy.
-          type: array
-          items:
-            type: string
       required:
         - id
         - name
@@ -2774,7 +2889,6 @@ components:
         - https
         - etcd
         - broker
-        - conditions
     ClusterStatus:
       description: The cluster, as this node sees it.
       type: object
@@ -2790,21 +2904,6 @@ components:
         health:
           description: A one-line summary for a person.
           type: string
-        problems:
-          description: The cluster's problems. They include the node's `conditions`.
-          type: array
-          items:
-            description: A problem.
-            type: object
-            properties:
-              id:
-                $ref: '#/components/schemas/ProblemId'
-              text:
-                description: A message for a person, with the remedy.
-                type: string
-            required:
-              - id
-              - text
         voters:
           description: The number of voters.
           type: integer
@@ -2846,49 +2945,11 @@ components:
         - name
         - id
         - health
-        - problems
         - voters
         - votersReachable
         - failuresTolerated
         - placement
         - keys
-    ProblemId:
-      description: A kind of problem. It is also the anchor of the problem's entry in [Troubleshooting](../troubleshooting.md).
-      type: string
-      enum:
-        - the-cluster-is-not-ready
-        - a-node-is-unreachable
-        - there-is-no-quorum
-        - too-few-nodes-vote
-        - a-node-is-catching-up
-        - a-node-is-stuck
-        - a-node-has-no-cluster-key
-        - nodes-use-different-keys
-        - there-are-two-clusters
-        - a-node-was-removed
-        - two-agents-share-an-identity
-        - a-disk-is-full
-        - a-disk-is-failing
-        - a-disk-is-slow
-        - data-is-corrupt
-        - logs-conflict
-        - a-backup-fails
-        - the-etcd-quota-is-exceeded
-        - the-agent-does-not-respond
-        - the-settings-are-invalid
-        - a-key-file-is-corrupt-or-exposed
-        - a-clock-is-wrong
-        - a-broker-is-unreachable-or-slow
-        - multicast-is-blocked
-        - the-kernel-cannot-run-kubernetes
-        - kubernetes-is-not-healthy
-        - kubernetes-needs-a-setup-step
-        - failover-does-not-work
-        - the-stream-misses-changes
-        - devices-reach-a-limit
-        - head-office-is-unreachable
-        - a-change-is-not-applied
-        - the-fleets-broker-fails-a-check
     RaftStatus:
       description: This node's part in replication.
       type: object
@@ -3161,53 +3222,12 @@ components:
           type: object
           additionalProperties:
             type: string
-        notes:
-          description: The updates that are waiting, running or have failed.
-          type: array
-          items:
-            type: object
-            properties:
-              what:
-                description: >-
-                  The subject of the note, such as `fleet` or `site` for a document, `broker`, `settings/NAME`, `apps/NAME` or
-                  `software/NAME`.
-                type: string
-              node:
-                description: The name of the box, if the note concerns only one box.
-                type: string
-              is:
-                description: What has happened to the subject.
-                type: string
-                enum:
-                  - refused
-                  - failed
-                  - waiting
-                  - partly ignored
-                  - unreachable
-                  - revoked
-                  - overridden
-                  - not confirmed
-                  - pending
-                  - updating
-                  - rolled back
-                  - expired
-              why:
-                description: The reason, as a message for a person.
-                type: string
-              digest:
-                description: For `refused`, a hash of the rejected document. For `failed`, the `etag` of the documents that failed.
-                type: string
-            required:
-              - what
-              - is
-              - why
         hasInstaller:
           description: True if the installer has responded to this agent's last request.
           type: boolean
       required:
         - turn
         - software
-        - notes
     FleetStatus:
       description: The site's [report](mqtt.md#the-report), without a signature.
       type: object
@@ -3262,7 +3282,7 @@ components:
           description: The id of the site's cluster key. The id does not reveal the key.
           type: string
         health:
-          description: The health of the site's cluster, whatever its documents say.
+          description: The worst severity among `problems`, as a word.
           type: string
           enum:
             - no quorum
@@ -3270,10 +3290,34 @@ components:
             - degraded
             - ok
         problems:
-          description: The reasons why `health` is not `ok`, worst first. The list has at most 10 entries.
+          description: The site's problems, worst first, without their remedies. The list has at most 30 entries.
           type: array
           items:
-            type: string
+            type: object
+            properties:
+              id:
+                $ref: '#/components/schemas/ProblemId'
+              severity:
+                description: A `critical` problem stops writes. A `warning` needs a person if it lasts. A `notice` can wait.
+                type: string
+                enum:
+                  - critical
+                  - warning
+                  - notice
+              subject:
+                description: 'What has the problem: a box''s name, or a part of the site such as `cluster`, `fleet`, `apps/NAME` or `software/NAME`.'
+                type: string
+              text:
+                description: What is wrong, as a message for a person.
+                type: string
+              digest:
+                description: For a refused document, its hash. For a change that has failed, the `etag` of the documents that asked for it.
+                type: string
+            required:
+              - id
+              - severity
+              - subject
+              - text
         nodes:
           description: The number of reachable boxes.
           type: integer
@@ -3315,7 +3359,7 @@ components:
           additionalProperties:
             type: string
         failed:
-          description: The number of `failed` notes, for monitoring tools that handle only numbers.
+          description: The number of failed changes and unhealthy apps, for monitoring tools that handle only numbers.
           type: integer
         backupAt:
           description: The time of the newest scheduled backup, in seconds since 1970. Absent if there is none.
@@ -3328,46 +3372,6 @@ components:
         lost:
           description: The number of messages that never reached head office. Absent if there are none.
           type: integer
-        notes:
-          description: The details behind `state`, and other things that the operator should know.
-          type: array
-          items:
-            type: object
-            properties:
-              what:
-                description: >-
-                  The subject of the note, such as `fleet` or `site` for a document, `broker`, `settings/NAME`, `apps/NAME` or
-                  `software/NAME`.
-                type: string
-              node:
-                description: The name of the box, if the note concerns only one box.
-                type: string
-              is:
-                description: What has happened to the subject.
-                type: string
-                enum:
-                  - refused
-                  - failed
-                  - waiting
-                  - partly ignored
-                  - unreachable
-                  - revoked
-                  - overridden
-                  - not confirmed
-                  - pending
-                  - updating
-                  - rolled back
-                  - expired
-              why:
-                description: The reason, as a message for a person.
-                type: string
-              digest:
-                description: For `refused`, a hash of the rejected document. For `failed`, the `etag` of the documents that failed.
-                type: string
-            required:
-              - what
-              - is
-              - why
         isLinked:
           description: True if a box of the site is connected to the fleet's broker.
           type: boolean
@@ -3389,7 +3393,6 @@ components:
         - agent
         - software
         - failed
-        - notes
         - isLinked
     StreamStatus:
       description: The state of the stream. The figures may be 10 seconds old.
@@ -3454,15 +3457,9 @@ components:
         clients:
           description: The number of clients that are connected to this box.
           type: integer
-        problems:
-          description: The limits that were reached lately, on any box.
-          type: array
-          items:
-            type: string
       required:
         - url
         - clients
-        - problems
     FailoverStatus:
       description: The site address, and failover between boxes.
       type: object
@@ -3477,15 +3474,9 @@ components:
           type: array
           items:
             type: string
-        problems:
-          description: The problems, each with its remedy.
-          type: array
-          items:
-            type: string
       required:
         - holder
         - notes
-        - problems
     KubernetesStatus:
       description: Kubernetes, as this agent sees it.
       type: object
@@ -3494,7 +3485,7 @@ components:
           description: A one-line summary for a person.
           type: string
         isWell:
-          description: True if all nodes are ready, the controllers run, and there are no problems.
+          description: True if all nodes are ready, the controllers run, and no problem of Kubernetes needs attention.
           type: boolean
         boxes:
           description: The boxes that run Kubernetes.
@@ -3555,11 +3546,6 @@ components:
                 type: array
                 items:
                   type: string
-              problems:
-                description: The box's problems, each with its remedy.
-                type: array
-                items:
-                  type: string
             required:
               - nodeId
               - name
@@ -3573,19 +3559,8 @@ components:
               - pods
               - out
               - volumes
-              - problems
         addons:
           description: The enabled add-ons.
-          type: array
-          items:
-            type: string
-        problems:
-          description: The problems on all boxes, each with its remedy.
-          type: array
-          items:
-            type: string
-        warnings:
-          description: Things that the operator has yet to do. They do not affect `isWell`.
           type: array
           items:
             type: string
@@ -3594,8 +3569,6 @@ components:
         - isWell
         - boxes
         - addons
-        - problems
-        - warnings
     RqliteNode:
       description: A node in the format that rqlite's clients use for discovery.
       type: object
@@ -3779,6 +3752,11 @@ components:
             version:
               description: The agent's version.
               type: string
+            problems:
+              description: The problems of the site, worst first. Judge its health by these alone.
+              type: array
+              items:
+                $ref: '#/components/schemas/Problem'
             node:
               $ref: '#/components/schemas/NodeStatus'
             cluster:
@@ -3831,6 +3809,7 @@ components:
                 $ref: '#/components/schemas/Link'
           required:
             - version
+            - problems
             - node
             - cluster
             - raft

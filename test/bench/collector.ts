@@ -4,10 +4,12 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import { chromium } from "playwright-core";
+import { createProblem } from "../../agent/core/membership/view/problems.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
 import { sealBatch } from "../../agent/services/fleet/private-message.ts";
 import { signJson } from "../../agent/services/fleet/signature.ts";
+import { reportProblems } from "../../agent/services/fleet/site/reported-problems.ts";
 import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
 import { CollectorProcess } from "../harness/fleet/company.ts";
 import { freePorts } from "../harness/free-ports.ts";
@@ -67,18 +69,17 @@ client.publish(
 
 /** A fleet in the middle of a rollout, with the usual share of trouble. */
 function reportOf(site: string, nth: number): object {
-  const trouble =
-    nth % 2_500 === 1_234
-      ? {
-          health: "no quorum",
-          problems: ["1 of 3 voters are reachable", "till-2 is unreachable", "till-3 is unreachable"],
-        }
-      : nth % 100 === 99
-        ? { health: "degraded", problems: ["till-2 is unreachable"] }
-        : { health: "ok", problems: [] };
+  const hasQuorum = nth % 2_500 !== 1_234;
+  const dead = hasQuorum ? (nth % 100 === 99 ? ["till-2"] : []) : ["till-2", "till-3"];
+  const trouble = {
+    problems: reportProblems([
+      ...(hasQuorum ? [] : [createProblem("there-is-no-quorum", "cluster", "1 of 3 voters are reachable.")]),
+      ...dead.map((name) => createProblem("a-node-is-unreachable", name, `${name} is unreachable.`)),
+    ]),
+  };
   const boxes = [1, 2, 3].map((box) => ({
     ...{ name: `till-${box}`, isVoter: true },
-    agent: trouble.problems.includes(`till-${box} is unreachable`) ? null : "0.1.0",
+    agent: dead.includes(`till-${box}`) ? null : "0.1.0",
   }));
   return {
     ...{
@@ -89,7 +90,6 @@ function reportOf(site: string, nth: number): object {
     },
     ...{
       software: { till: nth % 10 === 0 ? "2.4.0" : "2.3.1" },
-      notes: [],
       trusts: [],
       nodes: 3,
       agent: "0.1.0",

@@ -54,7 +54,7 @@ function enter(site: string, url: string): void {
   const sendReport = (): void => {
     const version = versions.get(site) ?? null;
     const report: FleetReport = {
-      ...{ site, at: Math.floor(Date.now() / 1_000), state: "applied", etag: String(version), notes: [] },
+      ...{ site, at: Math.floor(Date.now() / 1_000), state: "applied", etag: String(version) },
       ...{
         seen: { fleet: version, site: null },
         revokedMs: 0,

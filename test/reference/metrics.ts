@@ -17,7 +17,7 @@ metrics of the features that it does not run. [Operate](../operate.md#alerts) sh
 ];
 
 const TOPICS: readonly Topic[] = [
-  { title: "Health", names: /^trivet_(?:build|ready|node|cluster|score|may)/ },
+  { title: "Health", names: /^trivet_(?:build|ready|problems|cluster|score|may)/ },
   {
     title: "Replication",
     names: /^trivet_raft_/,

@@ -5,7 +5,7 @@ import { FIGURES_MS, listFigures, Traffic } from "../../agent/services/devices/f
 import { DOCUMENT_BYTES_MAX } from "../../agent/services/fleet/document/fleet-document.ts";
 import { PRIVATE_BYTES_MAX } from "../../agent/services/fleet/private-message.ts";
 import { fleetTopics, SITE_READS } from "../../agent/services/fleet/site/uplink.ts";
-import { HEALTHS, NOTE_KINDS, SIGNED_REPORT, STATES } from "./api/report-schema.ts";
+import { HEALTHS, SIGNED_REPORT, STATES } from "./api/report-schema.ts";
 import { formatFields } from "./api/schema.ts";
 import type { ReferencePage } from "./page.ts";
 import { markdownTable } from "./page.ts";
@@ -156,8 +156,7 @@ export const EXAMPLE_REPORT = `{
   "tolerates": 1,
   "agent": "0.1.0",
   "software": {},
-  "failed": 0,
-  "notes": []
+  "failed": 0
 }`;
 
 /** A program that checks a report. The cluster test runs it on a real one. */
@@ -292,10 +291,6 @@ ${meanings("`state`", STATES)}
 \`trivet fleet status\` also shows \`no uplink\` for a site that does not respond, and \`never seen\` for a site that has no report.
 
 ${meanings("`health`", HEALTHS)}
-
-### Notes
-
-${meanings("`is`", NOTE_KINDS)}
 
 ### Verify a report
 

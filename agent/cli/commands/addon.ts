@@ -8,7 +8,7 @@ import { API_FLAG, type ApiAddress, explicitUrls, resolveApis } from "../api-fla
 import { type Command, type CommandGroup, JSON_FLAG, printLines, printResult } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { firstStatus, waitUntil } from "./status.ts";
+import { describeKubernetes, firstStatus, waitUntil } from "./status.ts";
 
 const ABOUT: Readonly<Record<string, string>> = {
   "network-policy": "enforces NetworkPolicies",
@@ -71,10 +71,9 @@ function switchCommand(verb: "enable" | "disable"): Command {
         `the change of the add-on ${name} to take effect on all boxes`,
         TIMEOUT.readMs(args),
         async () => {
-          const report = await readKubernetes(resolveApis(args));
-          return stateOf(name, report) === `${verb}d`
-            ? null
-            : [`${report.health}.`, ...report.problems].join(" ");
+          const status = await firstStatus(resolveApis(args));
+          if (!status.kubernetes) return "Kubernetes is not running yet.";
+          return stateOf(name, status.kubernetes) === `${verb}d` ? null : describeKubernetes(status);
         },
       );
       printLines([`The add-on ${name} is ${verb}d.`]);

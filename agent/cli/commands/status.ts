@@ -1,17 +1,17 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { describeHealth } from "../../core/membership/view/health.ts";
+import { describeProblem, needsAttention } from "../../core/membership/view/problems.ts";
 import { printable } from "../../platform/text.ts";
 import { LiveScreen } from "../../platform/text-table.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { describeNote } from "../../services/fleet/site/fleet-note.ts";
 import { requestApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, parseChoice, printLines, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { parseStatus } from "../fetch-status.ts";
-import { formatStatus, type StatusResponse, statusProblems } from "../format-status.ts";
-import { installedEntryOf } from "../troubleshooting.ts";
+import { formatStatus, type StatusResponse } from "../format-status.ts";
+import { checkCodeOf, forReader, withEntry } from "../troubleshooting.ts";
 
 /** How long to wait for each agent while none has responded. A busy box is slow, but not dead. */
 const RESPONSE_TIMEOUT_MS = 5_000;
@@ -29,7 +29,7 @@ export const statusCommand: Command = {
     { name: "watch", doc: "refresh every second, until Ctrl-C" },
     {
       name: "check",
-      doc: "exit with 3 if the cluster is degraded, and with 4 if it cannot accept writes",
+      doc: "exit with 3 if the worst problem is a warning, and with 4 if it is critical, which means that writes fail",
     },
     {
       name: "wait",
@@ -49,11 +49,14 @@ export const statusCommand: Command = {
     const goal = parseChoice(args, "wait", ["leader", "ha", "kubernetes", "fleet"]);
     const timeoutMs = TIMEOUT.readMs(args);
     if (goal !== undefined) await waitFor(goal, apis, timeoutMs);
-    const draw = (status: StatusResponse) => (isJson ? [formatJson(status)] : formatStatus(status));
+    const draw = (status: StatusResponse): readonly string[] => {
+      const problems = status.problems.map((problem) => withEntry(forReader(problem, args)));
+      return isJson ? [JSON.stringify({ ...status, problems })] : formatStatus({ ...status, problems });
+    };
     if (!args.has("watch")) {
       const found = await firstStatus(apis);
       printLines(draw(found));
-      return args.has("check") ? checkCode(found) : EXIT_CODE.done;
+      return args.has("check") ? checkCodeOf(found.problems) : EXIT_CODE.done;
     }
     process.once("SIGINT", () => process.exit(EXIT_CODE.done));
     const screen = process.stdout.isTTY && !isJson ? new LiveScreen() : { show: printLines };
@@ -67,24 +70,22 @@ export const statusCommand: Command = {
   async tabulate(args) {
     const flag = ["watch", "check", "wait"].find(args.has);
     if (flag !== undefined) throw new UsageError(`--${flag} needs a single site`);
-    const { cluster, raft } = await firstStatus(await resolveClusterApis(args));
+    const { cluster, raft, problems } = await firstStatus(await resolveClusterApis(args));
     return {
       columns: ["HEALTH", "LEADER", "PROBLEMS"],
       values: [
-        [cluster.health, raft.leader?.name ?? "-", cluster.problems.map(({ text }) => text).join(" ")],
+        [
+          cluster.health,
+          raft.leader?.name ?? "-",
+          problems
+            .filter(needsAttention)
+            .map(({ text }) => text)
+            .join(" "),
+        ],
       ],
     };
   },
 };
-
-/** Adds one list with the problems from all parts of the status. */
-function formatJson(status: StatusResponse): string {
-  const problems = statusProblems(status).map((problem) => ({
-    ...problem,
-    see: installedEntryOf(problem.id),
-  }));
-  return JSON.stringify({ ...status, problems });
-}
 
 const GOALS = {
   leader: "a leader",
@@ -118,32 +119,27 @@ export async function waitUntil(
 }
 
 /** Returns why the goal is not reached, or null if it is. */
-function obstacleTo(goal: Goal, { raft, cluster, kubernetes, fleet }: StatusResponse): string | null {
+function obstacleTo(goal: Goal, status: StatusResponse): string | null {
+  const { raft, cluster, kubernetes, fleet, problems } = status;
   if (goal === "kubernetes") {
     if (!kubernetes) return "Kubernetes is disabled on this box.";
-    return kubernetes.isWell ? null : [`${kubernetes.health}.`, ...kubernetes.problems].join(" ");
+    return kubernetes.isWell ? null : describeKubernetes(status);
   }
   if (goal === "fleet") {
     if (!fleet) return "This site is not part of a fleet.";
-    const fault = fleet.notes.find(({ what, is }) => what === "broker" && is === "unreachable");
-    return fault ? printable(describeNote(fault)) : fleet.isLinked ? null : "The site is still connecting.";
+    const fault = problems.find(
+      ({ id, subject }) => id === "head-office-is-unreachable" && subject === "broker",
+    );
+    return fault ? printable(fault.text) : fleet.isLinked ? null : "The site is still connecting.";
   }
   const isReached = raft.leader !== null && cluster.failuresTolerated >= (goal === "ha" ? 1 : 0);
-  return isReached ? null : `Status: ${describeHealth(cluster)}`;
+  return isReached ? null : `Status: ${describeHealth(status)}`;
 }
 
-/** Returns the exit code for `--check`. One or two healthy boxes pass, although they tolerate no failure. */
-function checkCode(status: StatusResponse): number {
-  const { unready, cluster, members, node, kubernetes, failover, update, devices } = status;
-  if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
-  const isWhole =
-    members.every(({ reachable }) => reachable) &&
-    node.conditions.length === 0 &&
-    !failover?.problems.length &&
-    !devices?.problems.length &&
-    !update?.notes.some(({ is }) => is === "failed" || is === "expired") &&
-    kubernetes?.isWell !== false;
-  return isWhole && cluster.health.startsWith("HA: ") ? EXIT_CODE.done : EXIT_CODE.degraded;
+/** Returns the state of Kubernetes and its problems as one paragraph, for an error message. */
+export function describeKubernetes({ kubernetes, problems }: StatusResponse): string {
+  const faults = problems.filter(({ id }) => id === "kubernetes-is-not-healthy");
+  return [`${kubernetes?.health}.`, ...faults.map(describeProblem)].join(" ");
 }
 
 /** Queries all APIs in parallel. If several respond, returns the status from the one that comes first in `apis`. */

@@ -53,7 +53,7 @@ export async function readBox(args: ParsedArguments): Promise<Box> {
     return { dataPath, apiUrl, config, status, score, runningSettings };
   const other = new TrivetError(
     "other-agent",
-    `The agent that responds is ${status.node.name}, which does not use ${dataPath}. Specify the right agent's address with --http.`,
+    `The agent that responds is ${status.node.name}, which does not use ${dataPath}.`,
   );
   return { dataPath, apiUrl, config, status: other, score: other, runningSettings: other };
 }

@@ -14,7 +14,8 @@ import { KnownBrokers } from "../../core/discovery/known-brokers.ts";
 import { LinkSockets } from "../../core/discovery/link-sockets.ts";
 import { servedNetworks } from "../../core/discovery/served-networks.ts";
 import { IDENTITY_FILE, parseIdentity } from "../../core/membership/data/identity.ts";
-import type { ProblemId } from "../../core/membership/view/problems.ts";
+import type { ProblemId } from "../../core/membership/view/problem-kinds.ts";
+import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
 import { readMedium } from "../../core/placement/measure/machine-watch.ts";
 import { KEYS_FILE, readStoredKeys } from "../../core/security/keys/cluster-keys.ts";
 import { systemClock } from "../../platform/clock.ts";
@@ -38,31 +39,33 @@ import {
   diagnoseMulticast,
   diagnoseProbes,
   diagnoseSyncLatency,
-  type Finding,
+  isProblem,
+  kernelProblem,
+  type Outcome,
   ok,
   type Probes,
-  problem,
   problemsOr,
   skipped,
-} from "./findings.ts";
+} from "./diagnose.ts";
 
-export type NamedFinding = { readonly check: string } & Finding;
+export type CheckResult = { readonly check: string } & Outcome;
 
 const FILES = systemFilesAt("");
 const SILENT: Logger = { log: () => undefined };
 
-/** Runs all checks, and changes nothing on the box. Every check has at least one finding. Never rejects. */
-export async function runChecks(box: Box): Promise<readonly NamedFinding[]> {
-  const findings: NamedFinding[] = [];
+/** Runs all checks, and changes nothing on the box. Every check has at least one result. Never rejects. */
+export async function runChecks(box: Box): Promise<readonly CheckResult[]> {
+  const results: CheckResult[] = [];
+  /** `id` is the kind of problem that it is if `find` throws. */
   const run = async (
     check: string,
     id: ProblemId,
-    find: () => Finding[] | Promise<Finding[]>,
+    find: () => readonly Outcome[] | Promise<readonly Outcome[]>,
   ): Promise<void> => {
-    const found = await Promise.resolve().then(find).catch(findingsOfError);
-    findings.push(
-      ...found.map((finding) => ({ check, ...(finding.result === "problem" && { id }), ...finding })),
-    );
+    const outcomes = await Promise.resolve()
+      .then(find)
+      .catch((error: unknown) => outcomesOfError(error, id, check));
+    results.push(...outcomes.map((outcome) => ({ check, ...outcome })));
   };
   const upHosts: string[] = [];
   await run("agent", "the-agent-does-not-respond", () => checkAgent(box));
@@ -72,7 +75,7 @@ export async function runChecks(box: Box): Promise<readonly NamedFinding[]> {
       : diagnoseCluster(box.status),
   );
   await run("settings", "the-settings-are-invalid", () => checkSettings(box));
-  await run("keys", "a-key-file-is-corrupt-or-exposed", () => checkKeys(box));
+  await run("keys", BAD_KEY, () => checkKeys(box));
   await run("clock", "a-clock-is-wrong", checkClock);
   await run("disk", "a-disk-is-failing", () => checkDisk(box));
   await run("disk", "a-disk-is-slow", () => [
@@ -84,15 +87,16 @@ export async function runChecks(box: Box): Promise<readonly NamedFinding[]> {
     checkNetwork(box, (host) => upHosts.push(host)),
   );
   await run("multicast", "multicast-is-blocked", () => checkMulticast(settingsOf(box), upHosts));
-  return findings;
+  return results;
 }
 
 /**
- * Turns a check's error into findings. Trivet's own errors describe a problem and its remedy, so they are reported as problems. Any other
+ * Turns a check's error into outcomes. Trivet's own errors describe a problem, so they are reported as problems. Any other
  * error means that the check could not run, so it is reported as skipped.
  */
-function findingsOfError(error: unknown): Finding[] {
-  if (isTrivetError(error) || error instanceof ConfigError) return error.message.split("\n").map(problem);
+function outcomesOfError(error: unknown, id: ProblemId, subject: string): readonly Outcome[] {
+  if (isTrivetError(error) || error instanceof ConfigError)
+    return error.message.split("\n").map((text) => createProblem(id, subject, text));
   const hint = systemErrorCode(error) === "EACCES" ? ". Run this as root." : "";
   return [skipped(`${messageOf(error)}${hint}`)];
 }
@@ -102,18 +106,28 @@ function settingsOf({ config }: Box): Settings {
   return config.settings;
 }
 
-function checkAgent({ status, apiUrl }: Box): Finding[] {
+function checkAgent({ status, apiUrl }: Box): readonly Outcome[] {
   if (!(status instanceof Error)) return [ok(`${status.node.name} runs version ${status.version}.`)];
-  if (isTrivetError(status, "other-agent")) return [problem(status.message)];
+  if (isTrivetError(status, "other-agent"))
+    return [
+      createProblem(
+        "the-agent-does-not-respond",
+        "agent",
+        status.message,
+        "Specify the right agent's address with --http.",
+      ),
+    ];
   if (!isTrivetError(status, "unreachable")) return [skipped(status.message)];
   return [
-    problem(
-      `No agent responds at ${apiUrl}. It is stopped or frozen. Restart it, and read its log: \`journalctl -u trivet\`.`,
+    createProblem(
+      "the-agent-does-not-respond",
+      "agent",
+      `No agent responds at ${apiUrl}. It is stopped or frozen.`,
     ),
   ];
 }
 
-async function checkSettings({ config, dataPath }: Box): Promise<Finding[]> {
+async function checkSettings({ config, dataPath }: Box): Promise<readonly Outcome[]> {
   // Stop if the user cannot read the data directory. The settings cannot be validated without the keys that are stored there.
   await unlessMissing(readdir(dataPath));
   if (config instanceof Error) throw config;
@@ -121,41 +135,60 @@ async function checkSettings({ config, dataPath }: Box): Promise<Finding[]> {
   return [ok("The settings are valid.")];
 }
 
-async function checkKeys({ config, dataPath }: Box): Promise<Finding[]> {
-  const problems: string[] = [];
+const BAD_KEY = "a-key-file-is-corrupt-or-exposed";
+
+async function checkKeys({ config, dataPath }: Box): Promise<readonly Outcome[]> {
+  const problems: Problem[] = [];
   if (!(config instanceof Error)) {
-    problems.push(...config.faults.map(({ message }) => message));
-    if (config.clusterKey?.isOpenToOthers) problems.push(describeExposed(`${config.settings.key}`));
+    problems.push(...config.faults.map(({ message }) => createProblem(BAD_KEY, "keys", message)));
+    if (config.clusterKey?.isOpenToOthers) problems.push(exposed(`${config.settings.key}`));
   }
   const names = (await unlessMissing(readdir(dataPath))) ?? [];
   const files = [IDENTITY_FILE, KEYS_FILE].flatMap(namesWithBackup).filter((name) => names.includes(name));
   if (files.length === 0) return problemsOr(problems, skipped(`${dataPath} has no keys yet.`));
   for (const path of files.map((name) => join(dataPath, name)))
-    if (isOpenToOthers((await lstat(path)).mode)) problems.push(describeExposed(path));
+    if (isOpenToOthers((await lstat(path)).mode)) problems.push(exposed(path));
   const directory = await NodeDirectory.open(dataPath);
   const failures = await Promise.all(
     [
       readWithBackup(directory, IDENTITY_FILE, (pem) => parseIdentity(pem, dataPath)),
       readStoredKeys(directory),
-    ].map((reading) => reading.then(() => [], findingsOfError)),
+    ].map((reading) =>
+      reading.then(
+        () => [],
+        (error: unknown) => outcomesOfError(error, BAD_KEY, "keys"),
+      ),
+    ),
   );
-  const findings = [...problems.map(problem), ...failures.flat()];
-  return findings.length > 0 ? findings : [ok(`The keys in ${dataPath} are intact and private.`)];
+  const outcomes = [...problems, ...failures.flat()];
+  return outcomes.length > 0 ? outcomes : [ok(`The keys in ${dataPath} are intact and private.`)];
 }
 
-function describeExposed(path: string): string {
-  return `${path} is accessible to every user of this box. Run \`chmod 600\` on it.`;
+function exposed(path: string): Problem {
+  return createProblem(
+    BAD_KEY,
+    path,
+    `${path} is accessible to every user of this box.`,
+    "Run `chmod 600` on it.",
+  );
 }
 
-async function checkClock(): Promise<Finding[]> {
+async function checkClock(): Promise<readonly Outcome[]> {
   if (process.platform !== "linux") return [skipped("Clock synchronization can only be checked on Linux.")];
   if (await isClockSynchronized()) return [ok("The clock is synchronized.")];
   if (!existsSync("/run/systemd/system"))
     return [skipped("Cannot tell whether the clock is synchronized: systemd is not running.")];
-  return [problem("The clock is not synchronized. Run `timedatectl set-ntp true`, and allow UDP port 123.")];
+  return [
+    createProblem(
+      "a-clock-is-wrong",
+      "clock",
+      "The clock is not synchronized.",
+      "Run `timedatectl set-ntp true`, and allow UDP port 123.",
+    ),
+  ];
 }
 
-async function checkDisk({ config, dataPath }: Box): Promise<Finding[]> {
+async function checkDisk({ config, dataPath }: Box): Promise<readonly Outcome[]> {
   const path = await unlessMissing(realpath(dataPath));
   if (path === null) return [skipped(`${dataPath} does not exist. Specify the data directory with --data.`)];
   const disk = { freeBytes: await diskSpaceAt(path).freeBytes(), ...(await readMedium(FILES, path)) };
@@ -163,26 +196,30 @@ async function checkDisk({ config, dataPath }: Box): Promise<Finding[]> {
   return diagnoseDisk(dataPath, disk, config instanceof Error ? defaults : config.settings);
 }
 
-async function forKubernetes(box: Box, check: () => Promise<Finding[]>): Promise<Finding[]> {
+async function forKubernetes(
+  box: Box,
+  check: () => Promise<readonly Outcome[]>,
+): Promise<readonly Outcome[]> {
   const { kubernetes } = settingsOf(box);
   const isWanted = kubernetes === "on" || (kubernetes === "auto" && existsSync(HOST_SOCKET));
   return isWanted ? check() : [skipped("This box does not run Kubernetes. To check anyway: --kubernetes on")];
 }
 
-async function checkKernel(): Promise<Finding[]> {
-  if (process.platform !== "linux") return [problem("Kubernetes needs Linux. Set `kubernetes: off`.")];
+async function checkKernel(): Promise<readonly Outcome[]> {
+  if (process.platform !== "linux")
+    return [kernelProblem("Kubernetes needs Linux.", "Set `kubernetes: off`.")];
   const read = (name: string) => FILES.read(`lib/modules/${release()}/modules.${name}`);
   const index = [await read("dep"), await read("builtin")].join("") || null;
   return diagnoseKernel({ release: release(), loaded: await FILES.list("sys/module"), index });
 }
 
-async function checkCgroups(): Promise<Finding[]> {
+async function checkCgroups(): Promise<readonly Outcome[]> {
   await requireMemoryCgroup();
   return [ok("The memory cgroup is enabled.")];
 }
 
 /** Probes the brokers that the agent uses or would use. Calls `onAgent` with the host of each other agent that responds. */
-async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<Finding[]> {
+async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<readonly Outcome[]> {
   const { status, dataPath } = box;
   const { peers, heartbeatMs } = settingsOf(box);
   const nodeIds = new Map<string, string | null>(peers.map(({ url }) => [url, null]));
@@ -196,12 +233,12 @@ async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<
   if (nodeIds.size === 0) return [skipped("No other box is known. To probe one: --peer mqtts://HOST:8883")];
   return (await Promise.all([...nodeIds.keys()].map(probeBroker))).flatMap((probes) => {
     const { url, roundTripsMs } = probes;
-    const findings = diagnoseProbes(probes, heartbeatMs);
-    if (roundTripsMs.length === 0) return findings;
+    const outcomes = diagnoseProbes(probes, heartbeatMs);
+    if (roundTripsMs.length === 0) return outcomes;
     if (nodeIds.get(url)) onAgent(hostOfUrl(url));
     const down = links.find((link) => link.url === url && !link.up);
-    if (down === undefined) return findings;
-    return [...findings.filter(({ result }) => result !== "ok"), diagnoseDownLink(down)];
+    if (down === undefined) return outcomes;
+    return [...outcomes.filter(isProblem), diagnoseDownLink(down)];
   });
 }
 
@@ -245,7 +282,7 @@ const MDNS_INTERVAL_MS = 1_000;
 async function checkMulticast(
   { discovery, mqtt, cluster }: Settings,
   hosts: readonly string[],
-): Promise<Finding[]> {
+): Promise<readonly Outcome[]> {
   if (discovery === "off" || mqtt === null) return [skipped("Discovery is disabled on this box.")];
   const links = servedNetworks(mqtt.host, networkInterfaces());
   // Count only other boxes on the same networks. A response from this box itself would not show that multicast works.

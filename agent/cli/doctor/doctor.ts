@@ -1,26 +1,23 @@
 import { execFile } from "node:child_process";
 import { machine, release, type } from "node:os";
 import { promisify } from "node:util";
+import { needsAttention, type Problem } from "../../core/membership/view/problems.ts";
 import { LiveSettings } from "../../core/startup/live-settings.ts";
 import { count } from "../../platform/count.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
+import { printable } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
+import { isAboutChange } from "../../services/fleet/site/change-problems.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { resolveApis } from "../api-flags.ts";
-import {
-  type Command,
-  EXIT_CODE,
-  JSON_FLAG,
-  type ParsedArguments,
-  printResult,
-  UsageError,
-} from "../command.ts";
-import { installedEntryOf, withPointers } from "../troubleshooting.ts";
+import { type Command, JSON_FLAG, type ParsedArguments, printResult, UsageError } from "../command.ts";
+import { checkCodeOf, formatProblems, forReader, withEntry } from "../troubleshooting.ts";
 import { type Box, readBox, toError } from "./box.ts";
-import { type NamedFinding, runChecks } from "./checks.ts";
+import { type CheckResult, runChecks } from "./checks.ts";
+import { isProblem } from "./diagnose.ts";
 
 export const doctorCommand: Command = {
   name: "doctor",
@@ -33,17 +30,17 @@ export const doctorCommand: Command = {
     ...SETTING_FLAGS,
   ],
   examples: {
-    "trivet doctor": "checks the installed service (needs root); exits with 3 if there is a problem",
+    "trivet doctor": "checks the installed service (needs root); exits as trivet status --check does",
     "trivet doctor --report report.json": "also saves the status, versions, settings and recent logs",
     "trivet doctor --config my.yaml": "checks an agent that uses my.yaml",
   },
   async run(args) {
     const box = args.site ? null : await readBox(args);
-    const findings = box ? await runChecks(box) : await fetchFindings(args);
-    const code = printFindings(args, findings);
+    const results = box ? await runChecks(box) : await fetchResults(args);
+    const code = printResults(args, results);
     const path = args.text("report");
     if (box !== null && path !== undefined) {
-      await writeReport(path, box, findings, args.text("log-file"));
+      await writeReport(path, box, results, args.text("log-file"));
       process.stderr.write(
         `Wrote ${path}. It contains the names and addresses of your boxes, so review it before you share it.\n`,
       );
@@ -51,41 +48,47 @@ export const doctorCommand: Command = {
     return code;
   },
   async tabulate(args) {
-    const values = (await fetchFindings(args)).map(({ result, check, text }) => [result, check, text]);
+    const values = (await fetchResults(args)).map((each) => [resultOf(each), each.check, each.text]);
     return { columns: ["RESULT", "CHECK", "FOUND"], values };
   },
 };
 
 const [RESULT_WIDTH, CHECK_WIDTH] = [9, 11];
 
-/** Prints one line for each finding, and the totals. Returns the exit code. */
-export function printFindings(args: ParsedArguments, findings: readonly NamedFinding[]): number {
-  const total = (wanted: string): number => findings.filter(({ result }) => result === wanted).length;
-  const problems = total("problem");
+function resultOf(outcome: CheckResult): string {
+  return isProblem(outcome) ? outcome.severity : outcome.result;
+}
+
+/** Prints the results of each check, and the totals. Returns the exit code. */
+export function printResults(args: ParsedArguments, found: readonly CheckResult[]): number {
+  const results = found.map((each) => ({
+    check: each.check,
+    result: resultOf(each),
+    ...(isProblem(each) ? withEntry(forReader(each, args)) : each),
+  }));
+  const label = ({ result, check }: (typeof results)[number]): string =>
+    `${result.padEnd(RESULT_WIDTH)}${check.padEnd(CHECK_WIDTH)}`;
+  const total = (wanted: string): number => results.filter(({ result }) => result === wanted).length;
+  const problems = found.filter(isProblem).filter(needsAttention);
   const lines = [
-    ...withPointers(
-      findings.map(({ result, check, text, id }) => ({
-        id,
-        text: `${result.padEnd(RESULT_WIDTH)}${check.padEnd(CHECK_WIDTH)}${text}`,
-      })),
-      RESULT_WIDTH + CHECK_WIDTH,
+    ...results.flatMap((each) =>
+      isProblem(each) ? formatProblems([each], label) : printable(`${label(each)}${each.text}`),
     ),
     "",
-    `${count(problems, "problem")}, ${total("ok")} ok, ${total("skipped")} skipped.`,
+    `${count(problems.length, "problem")}, ${total("ok")} ok, ${total("skipped")} skipped.`,
   ];
-  const linked = findings.map((finding) => ({ ...finding, see: finding.id && installedEntryOf(finding.id) }));
-  printResult(args, { problems, findings: linked }, lines.join("\n"));
-  return problems > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+  printResult(args, { problems: problems.length, results }, lines.join("\n"));
+  return checkCodeOf(problems);
 }
 
 const REMOTE_MS = 45_000;
 
 /** Has the agent at a remote site run `doctor` on its box. */
-async function fetchFindings(args: ParsedArguments): Promise<readonly NamedFinding[]> {
+async function fetchResults(args: ParsedArguments): Promise<readonly CheckResult[]> {
   const local = doctorCommand.flags?.find((flag) => flag !== JSON_FLAG && args.has(flag.name));
   if (local !== undefined) throw new UsageError(`--${local.name} does not work with --site`);
   const response = await getApi(resolveApis(args), "/doctor", REMOTE_MS);
-  return parseResponse<{ readonly findings: readonly NamedFinding[] }>(response, "findings").findings;
+  return parseResponse<{ readonly results: readonly CheckResult[] }>(response, "results").results;
 }
 
 /**
@@ -101,21 +104,20 @@ const LOG_BYTES_MAX = 16 * 1024 * 1024;
 async function writeReport(
   path: string,
   { config, status, score, runningSettings }: Box,
-  findings: readonly NamedFinding[],
+  results: readonly CheckResult[],
   logFile: string | undefined,
 ): Promise<void> {
   const report = {
     time: new Date().toISOString(),
     versions: { trivet: VERSION, node: process.version, system: `${type()} ${release()} ${machine()}` },
-    findings,
-    // Omit the notes of the fleet and of updates. They quote the output of applications and hooks, which may contain decrypted secrets.
+    results: results.map((each) => (isProblem(each) ? withoutQuotes(each) : each)),
     status:
       status instanceof Error
         ? status
         : {
             ...status,
             fleet: status.fleet && { state: status.fleet.state },
-            update: status.update && { ...status.update, notes: [] },
+            problems: status.problems.map(withoutQuotes),
           },
     score,
     settings: config instanceof Error ? config : new LiveSettings(config, config.withRemote).describe(),
@@ -130,6 +132,11 @@ async function writeReport(
     const message = `Cannot write the report to ${path} (${systemErrorCode(cause)}). Choose another file.`;
     throw new TrivetError("command-failed", message, { cause });
   });
+}
+
+/** A problem of a document or an update may quote the output of an application or a hook, which may contain decrypted secrets. */
+function withoutQuotes(problem: Problem): Problem {
+  return isAboutChange(problem) ? { ...problem, text: REDACTED } : problem;
 }
 
 async function readLog(file: string | undefined): Promise<readonly string[]> {

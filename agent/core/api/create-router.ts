@@ -1,6 +1,6 @@
 import type { IncomingMessage } from "node:http";
 import { isSecretKind } from "../membership/own-kinds.ts";
-import { type AgentScore, checkReadiness } from "../membership/view/agent-status.ts";
+import { type AgentScore, type AgentStatus, checkReadiness } from "../membership/view/agent-status.ts";
 import { Services } from "../membership/view/service.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
@@ -24,6 +24,8 @@ export function takesLongBody({ url = "" }: IncomingMessage): boolean {
 
 export interface RouterOptions extends ClusterRoutesOptions {
   readonly services?: Services;
+  /** See `Membership.fullStatus`. */
+  readonly fullStatus: () => AgentStatus;
   readonly score: () => AgentScore;
   /** Returns all settings of the agent, each with its source. */
   readonly settings?: () => readonly object[];
@@ -31,7 +33,7 @@ export interface RouterOptions extends ClusterRoutesOptions {
 
 /** Builds the API's routes, each with its required role and its handler. `Observer` adds `/metrics`, `/overview` and the dashboard. */
 export function createRouter(api: RouteContext & RouterOptions, watches: WatchHandler): Router {
-  const { services = new Services(), status, score, settings = () => [] } = api;
+  const { services = new Services(), status, fullStatus, score, settings = () => [] } = api;
   const backups = new BackupHandler(api);
   const loads = new LoadHandler(api);
   const download: Handler = (request) => backups.download(request);
@@ -93,7 +95,7 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   const monitor = { GET: "monitor" } as const;
   router.route("/status", monitor, (request) => {
     request.parameters.refuse("key", "request the full status and read the field from it");
-    const now = status();
+    const now = fullStatus();
     return jsonFor(request, { ...now, ...rqliteStatus(now), ...services.status() });
   });
   router.route("/nodes", monitor, (request) => jsonFor(request, listNodes(status(), request)));

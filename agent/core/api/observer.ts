@@ -20,6 +20,8 @@ import type { RouteContext } from "./routes/route-context.ts";
 /** The observer's data sources, which it reads on each request. */
 interface ObserverSources extends Pick<Context, "scope" | "clock"> {
   readonly status: () => AgentStatus;
+  /** See `Membership.fullStatus`. */
+  readonly fullStatus: () => AgentStatus;
   readonly score: () => AgentScore;
   /** All nodes of the cluster. */
   readonly nodes: () => Promise<readonly NodeSummary[]>;
@@ -104,10 +106,10 @@ export class Observer {
   }
 
   async #overview(): Promise<Overview> {
-    const { status, score, journal, services } = this.#sources;
+    const { fullStatus, score, journal, services } = this.#sources;
     const nodes = await this.#sources.nodes();
     const history = this.#history.samples;
-    const now = status();
+    const now = fullStatus();
     return {
       status: now,
       localApis: localApiUrls(now),
@@ -120,7 +122,7 @@ export class Observer {
   }
 
   async #metrics({ budget, unsent }: Pick<RouteContext, "budget" | "unsent">): Promise<string> {
-    const { status, score, journal, bus, disk, services, clock } = this.#sources;
+    const { fullStatus, score, journal, bus, disk, services, clock } = this.#sources;
     const [usage, found] = await Promise.all([readProcessUsage(), disk()]);
     return formatMetrics({
       requests: [...this.#requests].flatMap(([route, counts]) =>
@@ -128,7 +130,7 @@ export class Observer {
       ),
       budget,
       unsent,
-      status: status(),
+      status: fullStatus(),
       score: score(),
       leaderChanges: journal.leaderChanges,
       bus: bus(),

@@ -44,7 +44,7 @@ export class ServiceReport implements Service {
 }
 
 /** Returns a line such as `leader; HA: yes, 3 of 3 voters, tolerates 1 more failure`. */
-function summaryOf({ raft, cluster }: AgentStatus): string {
+function summaryOf({ raft, cluster, problems }: AgentStatus): string {
   // systemd shows a single line, so only the first problem fits.
-  return [raft.role, cluster.health, ...cluster.problems.slice(0, 1).map(({ text }) => text)].join("; ");
+  return [raft.role, cluster.health, ...problems.slice(0, 1).map(({ text }) => text)].join("; ");
 }

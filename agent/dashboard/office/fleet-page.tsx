@@ -1,4 +1,5 @@
 import { useEffect } from "preact/hooks";
+import { needsAttention } from "../../core/membership/view/problems.ts";
 import type { Counts, FleetView, SiteLine } from "../../head-office/database/views.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { formatCount, toneOf } from "./format.ts";
@@ -23,7 +24,7 @@ export function FleetPage({ search, onSearch }: Search): preact.JSX.Element {
       </header>
     );
   const trouble = fault ?? view.fault;
-  const tones = [...view.health, ...view.states].map(([word]) => toneOf(word));
+  const tones = view.health.map(([word]) => toneOf(word));
   const tone = tones.includes("bad") ? "bad" : view.troubled > 0 ? "fair" : "good";
   return (
     <div class={fault === null ? "" : "stale"}>
@@ -186,7 +187,7 @@ function Sites({ view, search, onSearch }: Search & { readonly view: FleetView }
 }
 
 function drawSite({ site, health, state, agent, problems }: SiteLine): preact.JSX.Element {
-  const [first, ...rest] = problems;
+  const [first, ...rest] = problems.filter(needsAttention).map(({ text }) => text);
   return (
     <tr key={site}>
       <td>

@@ -1,6 +1,7 @@
 import { useEffect } from "preact/hooks";
 import type { SiteView } from "../../head-office/database/views.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
+import { ProblemList } from "../problem-list.tsx";
 import { formatAge, formatCount, toneOf } from "./format.ts";
 import { usePolled } from "./use-polled.ts";
 
@@ -14,9 +15,7 @@ export function SitePage({ site }: { readonly site: string }): preact.JSX.Elemen
   }, [site]);
   return (
     <div class={fault === null ? "" : "stale"}>
-      <header
-        class={view === null || fault !== null ? "" : toneOf(view.health === "ok" ? view.state : view.health)}
-      >
+      <header class={view === null || fault !== null ? "" : toneOf(view.health)}>
         <h1>
           <a href={location.pathname.concat("#")}>All sites</a> / {site}
         </h1>
@@ -27,16 +26,7 @@ export function SitePage({ site }: { readonly site: string }): preact.JSX.Elemen
       </header>
       {view !== null && (
         <main>
-          {view.problems.length > 0 && (
-            <section class="wide attention" aria-label="Problems">
-              <h2>Problems</h2>
-              <ul>
-                {view.problems.map((problem) => (
-                  <li key={problem}>{problem}</li>
-                ))}
-              </ul>
-            </section>
-          )}
+          <ProblemList problems={view.problems} />
           <Facts title="Boxes" pairs={boxesOf(view)} />
           <Facts title="Software" pairs={softwareOf(view)} />
           <Facts title="Backlog" pairs={backlogOf(view)} />

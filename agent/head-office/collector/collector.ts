@@ -1,5 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
+import { createProblem } from "../../core/membership/view/problems.ts";
 import { LOST_TOPIC } from "../../core/replica/stream-service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
@@ -16,6 +17,7 @@ import {
 } from "../../services/fleet/private-message.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
+import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { REFRESH_MS } from "../database/read-views.ts";
 import { type FleetBroker, openReport } from "../fleet/fleet-broker.ts";
@@ -346,7 +348,7 @@ export class Collector {
         site.report = openReport(site.signedReport, this.#keyOf(site)) ?? site.report;
       site.signedReport = null;
       const { name, isOnline, refusal } = site;
-      const report = site.report && refusal ? withProblem(site.report, refusal) : site.report;
+      const report = site.report && refusal ? withRefusal(site.report, refusal) : site.report;
       const status = summarizeSite(
         name,
         { isOnline, hasAnswered: isOnline, report },
@@ -384,7 +386,7 @@ export class Collector {
   }
 }
 
-function withProblem(report: FleetReport, problem: string): FleetReport {
-  const health = report.health === "ok" ? "degraded" : report.health;
-  return { ...report, health, problems: [problem, ...report.problems] };
+function withRefusal(report: FleetReport, refusal: string): FleetReport {
+  const problems = [createProblem("head-office-lacks-data", "head office", refusal), ...report.problems];
+  return { ...report, health: healthOf(problems), problems };
 }

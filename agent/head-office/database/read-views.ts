@@ -1,4 +1,6 @@
+import { atDesk } from "../../core/membership/view/problems.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { parseProblems } from "../../services/fleet/site/reported-problems.ts";
 import type { RunningStep } from "../fleet/rollout.ts";
 import { type Cell, type Cells, storable, type Transaction } from "./database.ts";
 import { SiteStream, type TableState } from "./site-stream.ts";
@@ -90,7 +92,7 @@ function toLine([site, health, state, document, agent, problems]: Cells): SiteLi
   return {
     ...{ site: `${site}`, health: `${health}`, state: `${state}` },
     ...{ document: document ? `${document}` : null, agent: agent ? `${agent}` : null },
-    problems: JSON.parse(`${problems}`),
+    problems: (parseProblems(JSON.parse(`${problems}`)) ?? []).map((problem) => atDesk(problem, `${site}`)),
   };
 }
 

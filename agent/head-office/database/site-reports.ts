@@ -1,4 +1,5 @@
 import { describeSoftware } from "../../cli/format-status.ts";
+import type { Problem } from "../../core/membership/view/problems.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { rankOf, type SiteStatus } from "../fleet/show-sites.ts";
 import { type Cell, type Cells, storable, storableJson, type Transaction } from "./database.ts";
@@ -32,10 +33,10 @@ export async function writeReports(
     const changes = LABELS.flatMap((label, nth) =>
       shown[nth] && shown[nth] !== old[nth] ? `${label} ${shown[nth]}` : [],
     );
-    const reason = health !== old[0] && problems[0] ? ` (${toText(problems[0])})` : "";
+    const reason = health !== old[0] && problems[0] ? ` (${toText(problems[0].text)})` : "";
     if (changes.length > 0 && health !== "never seen")
       events.push([site, `Now: ${changes.join(", ")}${reason}.`]);
-    return [site, `${rankOf({ ...status, health })}`, toJson(problems.map(toText)), now, ...shown];
+    return [site, `${rankOf({ ...status, health })}`, toJson(problems.map(toStored)), now, ...shown];
   };
   const names = [
     "rank",
@@ -67,6 +68,11 @@ export async function forgetOtherSites(
   const known = new Set<unknown>(sites);
   const closed = (await query("SELECT site FROM trivet_site")).filter(([site]) => !known.has(site));
   await queryEach((v) => `DELETE FROM trivet_site WHERE site IN (SELECT * FROM ${v})`, ["text"], closed);
+}
+
+/** Leaves out the remedy, so that a search finds only what is wrong. */
+function toStored({ id, severity, subject, text }: Problem): object {
+  return { id, severity, subject: toText(subject), text: toText(text) };
 }
 
 function toText(value: unknown): Cell {

@@ -1,3 +1,5 @@
+import type { Problem } from "../../core/membership/view/problems.ts";
+
 /** The JSON that the collector serves to head office's page. Times are in milliseconds since 1970. */
 
 export type Counts = readonly (readonly [value: string, sites: number])[];
@@ -26,7 +28,8 @@ export interface SiteLine {
   readonly state: string;
   readonly document: string | null;
   readonly agent: string | null;
-  readonly problems: readonly string[];
+  /** Worst first, with remedies that work from the desk. */
+  readonly problems: readonly Problem[];
 }
 
 export interface SiteView extends SiteLine {

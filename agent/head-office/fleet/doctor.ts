@@ -2,10 +2,11 @@ import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import type { IClientOptions } from "mqtt";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
-import type { NamedFinding } from "../../cli/doctor/checks.ts";
-import { printFindings } from "../../cli/doctor/doctor.ts";
-import { type Finding, ok, problem, problemsOr, skipped } from "../../cli/doctor/findings.ts";
+import type { CheckResult } from "../../cli/doctor/checks.ts";
+import { isProblem, type Outcome, ok, problemsOr, skipped } from "../../cli/doctor/diagnose.ts";
+import { printResults } from "../../cli/doctor/doctor.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
+import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { BrokerAccess } from "../../services/fleet/broker-stream.ts";
 import { parseBrokerUrl } from "../../services/fleet/broker-url.ts";
@@ -41,7 +42,11 @@ export async function doctor(args: ParsedArguments): Promise<number> {
   const checks = new BrokerChecks(fleet, access, {
     ...(login && { username: login.user, password: login.password }),
   });
-  return printFindings(args, await checks.run(nodes, site));
+  return printResults(args, await checks.run(nodes, site));
+}
+
+function problem(text: string): Problem {
+  return createProblem("the-fleets-broker-fails-a-check", "broker", text);
 }
 
 function parseNode(url: string): string {
@@ -60,7 +65,7 @@ class BrokerChecks {
   readonly #login: IClientOptions;
   /** All runs use the same topic, so that interrupted runs leave at most one retained message behind. */
   readonly #topic: string;
-  readonly #findings: NamedFinding[] = [];
+  readonly #results: CheckResult[] = [];
   /** The connections of the running check. */
   readonly #probes: Probe[] = [];
 
@@ -71,7 +76,7 @@ class BrokerChecks {
     this.#topic = `${fleetTopics({ fleet: fleet.fleet, site: "" }).echo}/doctor`;
   }
 
-  async run(nodes: readonly string[], site: string | null): Promise<readonly NamedFinding[]> {
+  async run(nodes: readonly string[], site: string | null): Promise<readonly CheckResult[]> {
     const { broker } = this.#access;
     const loginAdvice = `Check the address, the CA, and the password in ${passwordPath("operator")} or TRIVET_FLEET_BROKER.`;
     const logIn = (url: string) =>
@@ -84,7 +89,7 @@ class BrokerChecks {
       !(await logIn(broker)) ||
       !(await this.#check("messages", messageAdvice, () => this.#checkMessages()))
     )
-      return this.#findings;
+      return this.#results;
     const reachable: string[] = [];
     for (const node of nodes) if (await logIn(node)) reachable.push(node);
     await this.#check("size", "Raise the broker's largest packet to 256 KiB.", () => this.#checkSize());
@@ -109,24 +114,20 @@ class BrokerChecks {
       () => this.#checkDocument(),
     );
     await this.#check("site", ACL_ADVICE, () => this.#checkSite(site));
-    return this.#findings;
+    return this.#results;
   }
 
-  /** Records the findings, with `advice` added to each problem. Resolves with true if there is no problem. */
-  async #check(check: string, advice: string, find: () => Promise<readonly Finding[]>): Promise<boolean> {
+  /** Records the results, and gives each problem this remedy. Resolves with true if there is no problem. */
+  async #check(check: string, remedy: string, find: () => Promise<readonly Outcome[]>): Promise<boolean> {
     const found = await find()
       .catch((error: unknown) => {
         if (isTrivetError(error, "broker-unreachable")) return [problem(error.message)];
         throw error;
       })
       .finally(() => Promise.all(this.#probes.splice(0).map((probe) => probe.close(true))));
-    for (const { result, text } of found)
-      this.#findings.push(
-        result === "problem"
-          ? { check, result, text: `${text} ${advice}`, id: "the-fleets-broker-fails-a-check" }
-          : { check, result, text },
-      );
-    return found.every(({ result }) => result !== "problem");
+    for (const outcome of found)
+      this.#results.push({ check, ...outcome, ...(isProblem(outcome) && { remedy }) });
+    return !found.some(isProblem);
   }
 
   async #connect(broker = this.#access.broker, options: IClientOptions = {}): Promise<Probe> {
@@ -139,7 +140,7 @@ class BrokerChecks {
     return probe;
   }
 
-  async #checkMessages(): Promise<Finding[]> {
+  async #checkMessages(): Promise<readonly Outcome[]> {
     const probe = await this.#connect();
     for (const qos of [0, 1] as const)
       if (!(await probe.echoes(this.#topic, randomBytes(NONCE_BYTES), qos)))
@@ -147,13 +148,13 @@ class BrokerChecks {
     return [ok("Messages with QoS 0 and 1 arrive.")];
   }
 
-  async #checkSize(): Promise<Finding[]> {
+  async #checkSize(): Promise<readonly Outcome[]> {
     const what = `Trivet's largest message, of ${PRIVATE_BYTES_MAX / 1_024} KiB,`;
     const isEchoed = await (await this.#connect()).echoes(this.#topic, randomBytes(PRIVATE_BYTES_MAX), 0);
     return [isEchoed ? ok(`${what} arrives.`) : problem(`${what} does not arrive.`)];
   }
 
-  async #checkDots(): Promise<Finding[]> {
+  async #checkDots(): Promise<readonly Outcome[]> {
     const isEchoed = await (await this.#connect()).echoes(`${this.#topic}.dot`, randomBytes(NONCE_BYTES), 0);
     return [
       isEchoed
@@ -162,7 +163,7 @@ class BrokerChecks {
     ];
   }
 
-  async #checkRetained(nodes: readonly string[]): Promise<Finding[]> {
+  async #checkRetained(nodes: readonly string[]): Promise<readonly Outcome[]> {
     const payload = randomBytes(DOCUMENT_BYTES_MAX);
     await (await this.#connect()).publish(this.#topic, payload, { qos: 1, retain: true });
     const lacking = new Set<string>();
@@ -172,7 +173,7 @@ class BrokerChecks {
     await this.#clear();
     const what = `a retained message of ${DOCUMENT_BYTES_MAX / 1_024} KiB`;
     return problemsOr(
-      [...lacking].map((url) => `A new connection to ${url} does not get ${what}.`),
+      [...lacking].map((url) => problem(`A new connection to ${url} does not get ${what}.`)),
       ok(
         nodes.length > 0
           ? `Each node has ${what}.`
@@ -181,7 +182,7 @@ class BrokerChecks {
     );
   }
 
-  async #checkWill(): Promise<Finding[]> {
+  async #checkWill(): Promise<readonly Outcome[]> {
     const payload = randomBytes(NONCE_BYTES);
     const will = { topic: this.#topic, payload, qos: 1, retain: true } as const;
     await (await this.#connect(undefined, { will })).close(false);
@@ -195,7 +196,7 @@ class BrokerChecks {
     await (await this.#connect()).publish(this.#topic, Buffer.alloc(0), { qos: 1, retain: true });
   }
 
-  async #checkTakeover(nodes: readonly string[]): Promise<Finding[]> {
+  async #checkTakeover(nodes: readonly string[]): Promise<readonly Outcome[]> {
     const clientId = newClientId();
     const [first, second = first] = nodes;
     const earlier = await this.#connect(first, { clientId });
@@ -207,7 +208,7 @@ class BrokerChecks {
     ];
   }
 
-  async #checkDocument(): Promise<Finding[]> {
+  async #checkDocument(): Promise<readonly Outcome[]> {
     const copy = new Published(this.#fleet).document("");
     const { newest } = copy;
     if (newest === null) return [skipped("This directory has no copy of a published document.")];
@@ -223,7 +224,7 @@ class BrokerChecks {
   }
 
   /** All messages of this check are empty and not retained, so they change nothing even where the broker wrongly passes them on. */
-  async #checkSite(name: string | null): Promise<Finding[]> {
+  async #checkSite(name: string | null): Promise<readonly Outcome[]> {
     if (name === null)
       return [skipped("To check a site's rights, name one that is offline: trivet fleet doctor SITE")];
     const path = sitePaths(name).credentials;
@@ -268,7 +269,10 @@ class BrokerChecks {
     await this.#open(access, { ...login, clientId }).catch(() => null);
     if (await office.ends(SILENCE_MS))
       problems.push(`Site ${name} can disconnect any other client by taking its client id.`);
-    return problemsOr(problems, ok(`Site ${name} can use its own topics, and not those of others.`));
+    return problemsOr(
+      problems.map(problem),
+      ok(`Site ${name} can use its own topics, and not those of others.`),
+    );
   }
 }
 

@@ -1,3 +1,5 @@
+import type { ProblemId } from "../../core/membership/view/problem-kinds.ts";
+import { worstSeverity } from "../../core/membership/view/problems.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
 import { type Clock, systemClock } from "../../platform/clock.ts";
@@ -139,7 +141,7 @@ export class Resender {
 
   #findMissing(site: string, report: FleetReport): readonly (Resent & { readonly version: number })[] {
     // Such a site cannot store a document. It reports again when it can.
-    if (report.health === "no quorum" || report.health === "no writes") return [];
+    if (worstSeverity(report.problems) === "critical") return [];
     const { published } = this.#broker;
     const documents = (["fleet", "site"] as const).flatMap((name) => {
       const newest = published.document(name === "fleet" ? "" : site).newest;
@@ -152,14 +154,15 @@ export class Resender {
   }
 
   #lacks(
-    { seen, trusts, notes }: FleetReport,
+    { seen, trusts, problems }: FleetReport,
     name: DocumentName,
     { content: { version }, digest }: Signed<FleetDocument>,
   ): boolean {
-    const noteOf = (kind: string) => notes.find(({ what, is }) => what === name && is === kind);
-    const [has, refusal] = [Number(seen[name]), noteOf("refused")];
+    const find = (wanted: ProblemId) => problems.find(({ id, subject }) => id === wanted && subject === name);
+    const [has, refusal] = [Number(seen[name]), find("a-document-is-refused")];
     // The site may have a newer document from another desk. But a version does not count if its key has been revoked.
-    if (has > version && trusts.includes(this.#keyId ?? "") && !noteOf("revoked")) return false;
+    if (has > version && trusts.includes(this.#keyId ?? "") && !find("a-signing-key-is-revoked"))
+      return false;
     // A site reports that it has refused a broker's older copy until the right document arrives, even if it has that already.
     return refusal ? refusal.digest !== digest : has !== version;
   }

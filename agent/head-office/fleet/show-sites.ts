@@ -1,22 +1,45 @@
-import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
+import { type ParsedArguments, printResult } from "../../cli/command.ts";
 import { describeSoftware } from "../../cli/format-status.ts";
-import { installedEntryOf } from "../../cli/troubleshooting.ts";
+import { checkCodeOf, formatProblems, withEntry } from "../../cli/troubleshooting.ts";
+import {
+  atDesk,
+  createProblem,
+  needsAttention,
+  type Problem,
+  worstFirst,
+} from "../../core/membership/view/problems.ts";
 import { count } from "../../platform/count.ts";
 import { printable } from "../../platform/text.ts";
 import { drawTable } from "../../platform/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
-import { describeNote } from "../../services/fleet/site/fleet-note.ts";
+import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import { keyIdsOf, knownSite } from "./fleet-file.ts";
 import { Resender } from "./resender.ts";
 import { describeSites } from "./site-progress.ts";
 import { withBroker } from "./with-broker.ts";
 
-const HIJACKED = `the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md`;
+/** The problems that only head office can see. */
+const HIJACKED = createProblem(
+  "a-site-trusts-an-unknown-key",
+  "site",
+  "The site trusts a signing key that is not in fleet.json.",
+);
+const BEHIND = createProblem(
+  "a-site-lacks-a-document",
+  "site",
+  "The site does not have the published documents.",
+);
+const SILENT = createProblem("a-site-does-not-report", "site", "The site is not responding.");
+const NO_REPORT = { ...SILENT, text: "The broker has no report from this site." };
+const UNREADABLE = {
+  ...SILENT,
+  text: "The site's report is unreadable, or is not signed with the site's key in fleet.json.",
+};
 
-/** A site's health, worst first. An unresponsive site is shown as `no uplink`, or as `no quorum` if its last report said so. */
-const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
+/** A site's health, worst first. An unresponsive site is shown as `no uplink`, unless its last report had a critical problem. */
+const HEALTHS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
 /** A site's document state, worst first. A site is `behind` if its documents differ from the published ones or are signed with a revoked key. */
 const STATES = [
   "hijacked",
@@ -32,13 +55,13 @@ const STATES = [
 
 export interface SiteStatus extends PolledSite {
   readonly site: string;
-  readonly health: (typeof CONDITIONS)[number];
+  readonly health: (typeof HEALTHS)[number];
   readonly state: (typeof STATES)[number];
-  /** One sentence per problem, worst first. */
-  readonly problems: readonly string[];
+  /** The site's own problems and those that head office sees, worst first. Their remedies work from the desk. */
+  readonly problems: readonly Problem[];
 }
 
-/** Shows all sites, or the details of one. Resolves with 0 if all are healthy, 4 if a site cannot accept writes, and otherwise 3. */
+/** Shows all sites, or the details of one. Resolves with the exit code for the worst problem of any site. */
 export async function showSites(args: ParsedArguments): Promise<number> {
   const only = args.operand || undefined;
   return withBroker(args, async (broker, fleet) => {
@@ -61,13 +84,19 @@ export async function showSites(args: ParsedArguments): Promise<number> {
     const unhealthy = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
     const shown = args.has("behind") ? unhealthy : sites;
     if (only === undefined)
-      printResult(args, shown, [...formatTable(shown), formatSummary(sites, newest)].join("\n"));
-    else printResult(args, sites[0], sites.flatMap(formatDetails).join("\n"));
+      printResult(
+        args,
+        shown.map(withEntries),
+        [...formatTable(shown), formatSummary(sites, newest)].join("\n"),
+      );
+    else printResult(args, sites.map(withEntries)[0], sites.flatMap(formatDetails).join("\n"));
     await resendTo(broker, sites);
-    if (sites.some(({ health }) => health === "no quorum" || health === "no writes"))
-      return EXIT_CODE.noQuorum;
-    return unhealthy.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+    return checkCodeOf(sites.flatMap(({ problems }) => problems));
   });
+}
+
+function withEntries(site: SiteStatus): SiteStatus {
+  return { ...site, problems: site.problems.map(withEntry) };
 }
 
 /** Sends the missing documents to the sites that are behind. A failure does not change the outcome of the command. */
@@ -90,26 +119,24 @@ export function summarizeSite(
 ): SiteStatus {
   const { report, hasAnswered } = polled;
   if (report === null) {
-    const problem = hasAnswered
-      ? "the site's report is unreadable, or is not signed with the site's key in fleet.json"
-      : "the broker has no report from this site";
-    return { site, health: "never seen", state: "unknown", problems: [problem], ...polled };
+    const problems = [atDesk(hasAnswered ? UNREADABLE : NO_REPORT, site)];
+    return { site, health: "never seen", state: "unknown", problems, ...polled };
   }
-  const { seen, notes } = report;
-  const isBehind =
-    (published.fleet ?? seen.fleet) !== seen.fleet ||
-    (published.site ?? seen.site) !== seen.site ||
-    notes.some(({ is }) => is === "revoked");
+  const { seen } = report;
+  const lacksDocument =
+    (published.fleet ?? seen.fleet) !== seen.fleet || (published.site ?? seen.site) !== seen.site;
+  const isBehind = lacksDocument || report.problems.some(({ id }) => id === "a-signing-key-is-revoked");
   const isHijacked = report.trusts.some((key) => !keys.includes(key));
   const progress = isBehind && ["applied", "incomplete"].includes(report.state) ? "behind" : report.state;
   const state = isHijacked ? "hijacked" : progress;
-  const health = hasAnswered || report.health === "no quorum" ? report.health : "no uplink";
-  const [cluster, documents] = [report.problems, notes.map(describeNote)];
-  const problems = [
+  const problems = worstFirst([
     ...(isHijacked ? [HIJACKED] : []),
-    ...(health === "no uplink" ? ["the site is not responding: check its network and power"] : []),
-    ...(health === "degraded" && hasFailed(state) ? [...documents, ...cluster] : [...cluster, ...documents]),
-  ];
+    ...(hasAnswered ? [] : [SILENT]),
+    ...report.problems,
+    ...(lacksDocument && progress === "behind" ? [BEHIND] : []),
+  ]).map((problem) => atDesk(problem, site));
+  const worst = healthOf(problems);
+  const health = !hasAnswered && worst === "degraded" ? "no uplink" : worst;
   return { site, health, state, problems, ...polled };
 }
 
@@ -119,8 +146,8 @@ function hasFailed(state: SiteStatus["state"]): boolean {
 
 /** Returns a sort key, worst first. A site with a failed document ranks after `no quorum` and `no writes`, but before all other sites. */
 export function rankOf({ health, state }: SiteStatus): number {
-  const rank = CONDITIONS.indexOf(health);
-  const worst = hasFailed(state) ? Math.min(rank, CONDITIONS.indexOf("no uplink") - 0.5) : rank;
+  const rank = HEALTHS.indexOf(health);
+  const worst = hasFailed(state) ? Math.min(rank, HEALTHS.indexOf("no uplink") - 0.5) : rank;
   return 2 * STATES.length * worst + STATES.indexOf(state);
 }
 
@@ -146,7 +173,7 @@ function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): 
 
 function formatTable(sites: readonly SiteStatus[]): readonly string[] {
   const rows = sites.map((site) => {
-    const [first = "", ...rest] = site.problems;
+    const [first = "", ...rest] = site.problems.filter(needsAttention).map(({ text }) => text);
     return [...formatCells(site), printable(rest.length > 0 ? `${first} (and ${rest.length} more)` : first)];
   });
   return rows.length > 0 ? [...drawTable([...COLUMNS, "PROBLEM"], rows), ""] : [];
@@ -164,9 +191,7 @@ function formatDetails(site: SiteStatus): readonly string[] {
     ...(backupAt ? [line("backup", formatTime(backupAt))] : []),
     ...(unsentSince ? [line("unsent", `since ${formatTime(unsentSince)}`)] : []),
     ...(lost ? [line("lost", printable(`${lost} messages never reached head office`))] : []),
-    ...site.problems.map((problem) => line("problem", printable(problem))),
-    // A report has only the texts of its problems, to keep it small, so this cannot point to single entries.
-    ...(site.problems.length > 0 ? [line("", `See ${installedEntryOf(null)}`)] : []),
+    ...formatProblems(site.problems, ({ severity }) => line(severity, "")),
   ];
 }
 
@@ -178,7 +203,7 @@ function formatSummary(sites: readonly SiteStatus[], newest: number | undefined)
       .join(", ");
   const total = count(sites.length, "site");
   const subject = newest === undefined ? "State" : `Version ${formatVersion(newest)}`;
-  return `${total}: ${tally("health", CONDITIONS)}. ${subject}: ${tally("state", STATES)}.`;
+  return `${total}: ${tally("health", HEALTHS)}. ${subject}: ${tally("state", STATES)}.`;
 }
 
 function showProgress(responded: number, online: number): void {

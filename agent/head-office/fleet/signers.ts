@@ -101,10 +101,10 @@ export function assertAcceptable(
     );
   // Find the sites that already have this version or a higher one. A version does not count if the key that signed it has been revoked.
   const ahead = reports.filter(
-    ([, { seen, trusts, notes }]) =>
+    ([, { seen, trusts, problems }]) =>
       Number(seen[name]) >= version &&
       trusts.includes(current) &&
-      !notes.some(({ what, is }) => what === name && is === "revoked"),
+      !problems.some(({ id, subject }) => id === "a-signing-key-is-revoked" && subject === name),
   );
   const highest = ahead.reduce((most, [, { seen }]) => Math.max(most, Number(seen[name])), 0);
   const remedy = isImplausible(highest)

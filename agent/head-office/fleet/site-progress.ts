@@ -1,7 +1,10 @@
 import { basename } from "node:path";
+import type { ProblemId } from "../../core/membership/view/problem-kinds.ts";
+import { needsAttention } from "../../core/membership/view/problems.ts";
 import { printable } from "../../platform/text.ts";
-import { describeNote } from "../../services/fleet/site/fleet-note.ts";
-import { type FleetReport, hashDocument, isGap } from "../../services/fleet/site/fleet-report.ts";
+import { isAboutChange, isFailure, isGap } from "../../services/fleet/site/change-problems.ts";
+import { type FleetReport, hashDocument } from "../../services/fleet/site/fleet-report.ts";
+import type { ReportedProblem } from "../../services/fleet/site/reported-problems.ts";
 import type { PolledSite } from "./fleet-broker.ts";
 import type { Rollout } from "./rollout.ts";
 
@@ -45,14 +48,25 @@ export function sentDocument(
 }
 
 /**
- * True if the site has no problem that the document `version` could have caused. A version is the Unix time at which its document was written.
- * A site reports unsent data only after ten minutes, so a backlog that first shows during a rollout may well be older than the document.
+ * Returns the site's problems that the document `version` could have caused, apart from those about its progress. A version is the Unix time
+ * at which its document was written. A site reports unsent data only after ten minutes, so a backlog that first shows during a rollout may
+ * well be older than the document.
  */
-export function isHealthy(
-  { health, problems, unsentSince = Infinity }: FleetReport,
+function findHarm(
+  { problems, unsentSince = Infinity }: FleetReport,
   version: number,
-): boolean {
-  return health === "ok" || (health === "degraded" && problems.length === 1 && unsentSince < version);
+): readonly ReportedProblem[] {
+  const isExcused = ({ id }: ReportedProblem): boolean =>
+    // Anyone on the site's network can send messages with another key, and must not be able to undo a rollout that way.
+    id === "nodes-use-different-keys" || (id === "head-office-is-behind" && unsentSince < version);
+  return problems.filter(
+    (problem) => needsAttention(problem) && !isAboutChange(problem) && !isExcused(problem),
+  );
+}
+
+/** See `findHarm`. */
+export function isHealthy(report: FleetReport, version: number): boolean {
+  return findHarm(report, version).length === 0;
 }
 
 /**
@@ -66,28 +80,31 @@ export function progressOf(
   wasHealthy = false,
 ): SiteProgress {
   if (polled.report === null || !polled.hasAnswered) return { site, stage: "offline" };
-  const { seen, state, notes: all, health, problems, software: installed } = polled.report;
-  const notes = all.filter(
-    ({ what }) =>
-      !what.startsWith("software/") || !sent.software || Object.hasOwn(sent.software, basename(what)),
+  const { seen, state, problems, software: installed } = polled.report;
+  const all = problems.filter(isAboutChange);
+  const changes = all.filter(
+    ({ subject }) =>
+      !subject.startsWith("software/") || !sent.software || Object.hasOwn(sent.software, basename(subject)),
   );
+  const find = (wanted: ProblemId) => changes.find(({ id }) => id === wanted);
   // Compare the digest, because the site may still be reporting that it refused an earlier document.
-  const refusal = notes.find(
-    ({ is, what, digest = sent.digest }) => is === "refused" && what === sent.name && digest === sent.digest,
+  const refusal = changes.find(
+    ({ id, subject, digest = sent.digest }) =>
+      id === "a-document-is-refused" && subject === sent.name && digest === sent.digest,
   );
-  if (refusal) return { site, stage: "failed", reason: refusal.why };
+  if (refusal) return { site, stage: "failed", reason: refusal.text };
   if (seen[sent.name] !== sent.version) return { site, stage: "applying" };
-  const failure = notes.find(({ is }) => is === "failed");
-  if (failure || (state === "failed" && notes.length === all.length))
-    return { site, stage: "failed", reason: failure && describeNote(failure) };
-  const hasDegraded = wasHealthy && !isHealthy(polled.report, sent.version);
-  if (health === "no quorum" || health === "no writes" || hasDegraded)
-    return { site, stage: "applying", reason: problems[0] };
-  const busy = notes.find(({ is }) => is === "updating") ?? notes.find(({ is }) => is === "pending");
-  if (busy)
-    return { site, stage: busy.is === "updating" ? "updating" : "waiting", reason: describeNote(busy) };
-  if (state === "applying" && !all.some(({ is }) => is === "updating"))
-    return { site, stage: "applying", reason: notes.map(describeNote)[0] };
+  const failure = changes.find(isFailure);
+  if (failure || (state === "failed" && changes.length === all.length))
+    return { site, stage: "failed", reason: failure?.text };
+  const [harm] = findHarm(polled.report, sent.version);
+  if (harm && (wasHealthy || harm.severity === "critical"))
+    return { site, stage: "applying", reason: harm.text };
+  const [running, pending] = [find("an-update-is-running"), find("an-update-is-pending")];
+  if (running) return { site, stage: "updating", reason: running.text };
+  if (pending) return { site, stage: "waiting", reason: pending.text };
+  if (state === "applying" && !all.some(({ id }) => id === "an-update-is-running"))
+    return { site, stage: "applying", reason: changes[0]?.text };
   for (const [name, versions] of Object.entries(sent.software ?? {}))
     if (versions.length > 0 && !versions.some((each) => `${installed[name]}`.split(", ").includes(each)))
       return {
@@ -95,8 +112,12 @@ export function progressOf(
         stage: "excluded",
         reason: `${name} ${versions[0]} is for another architecture, or a rule overrides it`,
       };
-  const note = notes.find(isGap) ?? notes.find(({ is }) => is === "overridden");
-  return { site, stage: note && isGap(note) ? "incomplete" : "good", reason: note && describeNote(note) };
+  const gap = changes.find(isGap);
+  return {
+    site,
+    stage: gap ? "incomplete" : "good",
+    reason: (gap ?? find("a-box-overrides-the-fleet"))?.text,
+  };
 }
 
 export function sitesAt(all: readonly SiteProgress[], ...stages: readonly SiteProgress["stage"][]): string[] {

@@ -1,5 +1,5 @@
 import type { Settings } from "../../core/config/settings.ts";
-import type { Condition } from "../../core/membership/view/conditions.ts";
+import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
 import type { Service } from "../../core/membership/view/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
@@ -86,10 +86,10 @@ export class ScheduledBackups implements Service {
     return { newestMs: this.#hasData ? this.#newestMs : null, failures: this.#failures, fault };
   }
 
-  conditions(): readonly Condition[] {
+  nodeProblems(node: string): readonly Problem[] {
     const { fault } = this.report;
     const { verb } = this.#options.target;
-    return fault === null ? [] : [{ code: "backup-failed", text: `Cannot ${verb} a backup: ${fault}` }];
+    return fault === null ? [] : [createProblem("a-backup-fails", node, `Cannot ${verb} a backup: ${fault}`)];
   }
 
   metrics(text: MetricsText): void {

@@ -1,6 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { isLoopbackHost } from "../../core/config/setting-kind.ts";
 import type { Settings } from "../../core/config/settings.ts";
+import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
 import type { Service } from "../../core/membership/view/service.ts";
 import type { AccessTokens } from "../../core/security/access-tokens.ts";
 import type { CertificatePair } from "../../core/tls/sign-certificate.ts";
@@ -44,8 +45,6 @@ export interface DevicesReport {
   readonly url: string;
   /** The number of clients that are connected to this box. */
   readonly clients: number;
-  /** The limits that were reached lately, on any box. */
-  readonly problems: readonly string[];
 }
 
 /** The components tied to one cluster. They are replaced if this node changes clusters, since ids and sessions do not carry over. */
@@ -111,12 +110,13 @@ export class DeviceBroker implements Service {
   }
 
   status(): DevicesReport {
-    return { url: this.#url, clients: this.#quotas.total("connections"), problems: this.problems() };
+    return { url: this.#url, clients: this.#quotas.total("connections") };
   }
 
-  problems(): readonly string[] {
+  /** Reports the limits that were reached lately, on any box. */
+  problems(): readonly Problem[] {
     const all = [this.#quotas, ...this.#parts.boxes.others.values()].flatMap(({ problems }) => problems);
-    return [...new Set(all)].sort();
+    return all.sort().map((text) => createProblem("devices-reach-a-limit", "devices", text));
   }
 
   metrics(text: MetricsText): void {

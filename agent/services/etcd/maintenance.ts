@@ -1,5 +1,6 @@
 import { createHash } from "node:crypto";
 import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import { describeProblem } from "../../core/membership/view/problems.ts";
 import { Deadline } from "../../core/replica/deadline.ts";
 import type { KvService } from "../../core/replica/kv-service.ts";
 import { overloaded, readTimeout } from "../../core/replica/sql-errors.ts";
@@ -60,7 +61,7 @@ export function maintenanceMethods(options: Options): readonly (readonly [string
 }
 
 function describeStatus(status: AgentStatus) {
-  const { raft, node, etcd } = status;
+  const { raft, node, etcd, problems } = status;
   const alarms = activeAlarms(status).map(({ memberId }) => `memberID:${memberId} alarm:NOSPACE`);
   return {
     version: ETCD_VERSION,
@@ -70,7 +71,7 @@ function describeStatus(status: AgentStatus) {
     raftIndex: raft.lastIndex,
     raftTerm: raft.term,
     raftAppliedIndex: raft.appliedIndex,
-    errors: [...alarms, ...node.conditions],
+    errors: [...alarms, ...problems.filter(({ subject }) => subject === node.name).map(describeProblem)],
     isLearner: raft.role === "learner",
   };
 }

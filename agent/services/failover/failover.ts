@@ -2,6 +2,8 @@ import { setTimeout as delay } from "node:timers/promises";
 import type { Bus } from "../../core/bus/bus.ts";
 import type { KubernetesMode, Settings } from "../../core/config/settings.ts";
 import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import { onBox } from "../../core/membership/view/node-problems.ts";
+import type { Problem } from "../../core/membership/view/problems.ts";
 import type { Service } from "../../core/membership/view/service.ts";
 import { ObjectMirror } from "../../core/replica/object-mirror.ts";
 import type { ObjectsService } from "../../core/replica/objects-service.ts";
@@ -17,7 +19,7 @@ import {
   probeKubelet,
   ReconnectGrace,
 } from "./failure-detector.ts";
-import { type Fence, hasAddress, systemFence } from "./fence.ts";
+import { type Fence, failing, hasAddress, systemFence } from "./fence.ts";
 import { FENCE_MS, LAST_LEASE, LEASE_MS, Lease, type LocalPods, RENEWAL, Takeovers } from "./lease.ts";
 import {
   parseRecord,
@@ -34,8 +36,6 @@ export interface FailoverReport {
   readonly holder: string | null;
   /** Status messages that say which box has the site address, and which boxes serve only as voters. */
   readonly notes: readonly string[];
-  /** One message per problem, including what to do about it. */
-  readonly problems: readonly string[];
 }
 
 interface FailoverOptions extends Context {
@@ -94,7 +94,7 @@ export class Failover implements Service {
   #kubernetes: LocalKubernetes | null = null;
   #wake = new AbortController();
   #ownRevision = 0;
-  #obstacle: string | null = null;
+  #obstacle: Problem | null = null;
   #fault: string | null = null;
   #addressState: FailoverStatus["addressState"] = null;
   #failedMs = 0;
@@ -138,14 +138,15 @@ export class Failover implements Service {
     const { kubernetesMode, clock } = this.#options;
     const obstacle = clock.nowMs() >= this.#startMs + REPORT_DELAY_MS ? this.#obstacle : null;
     const problems = [
-      this.#fault,
-      this.lease.isIgnored
-        ? "The fence service is not working, so this box's exclusive pods cannot fail over. See: systemctl status trivet-fence.path trivet-fence"
-        : null,
-      obstacle && `Cannot hold the site address ${this.#address}. ${obstacle}`,
-      this.#addressState === "failed"
-        ? "The fence service failed to add the site address. See: systemctl status trivet-fence"
-        : null,
+      this.#fault && failing(this.#fault, "Run the agent as trivet.service."),
+      this.lease.isIgnored &&
+        failing(
+          "The fence service is not working, so this box's exclusive pods cannot fail over.",
+          "See: systemctl status trivet-fence.path trivet-fence",
+        ),
+      obstacle && failing(`Cannot hold the site address ${this.#address}. ${obstacle.text}`, obstacle.remedy),
+      this.#addressState === "failed" &&
+        failing("The fence service failed to add the site address.", "See: systemctl status trivet-fence"),
     ];
     const address = this.#obstacle === null && this.#fault === null ? this.#address : null;
     return {
@@ -153,11 +154,38 @@ export class Failover implements Service {
       addressState: this.#addressState,
       hasLease: this.lease.isHeld,
       vote: VOTES[kubernetesMode] ?? null,
-      problems: problems.flatMap((sentence) => sentence ?? []),
+      problems: problems.flatMap((problem) => problem || []),
     };
   }
 
   status(): FailoverReport {
+    const { boxes, holder } = this.#survey();
+    return {
+      holder: holder?.name ?? null,
+      notes: [
+        ...(holder ? [`The site address ${holder.address} is held by ${holder.name}.`] : []),
+        ...boxes.flatMap(({ name, vote }) =>
+          vote ? [`${name} votes but does not run Kubernetes: ${vote}`] : [],
+        ),
+      ],
+    };
+  }
+
+  problems(): readonly Problem[] {
+    const { boxes, holder } = this.#survey();
+    const addresses = new Set(
+      [this.#address, ...boxes.map(({ address }) => address)].flatMap((each) => each ?? []),
+    );
+    const differing = `The boxes have different site addresses: ${[...addresses].join(", ")}.`;
+    return [
+      ...(addresses.size > 0 && !holder ? [failing("No box currently holds the site address.")] : []),
+      ...(addresses.size > 1 ? [failing(differing, "Set the same address on every box.")] : []),
+      ...boxes.flatMap(({ name, problems }) => problems.map((problem) => onBox(name, problem))),
+    ];
+  }
+
+  /** Returns what the reachable boxes announce, and the box that has the site address, if any. */
+  #survey() {
     const { nodeId: self, bus, status } = this.#options;
     const now = status();
     const boxes = [self, ...bus.peers().keys()].flatMap((nodeId) => {
@@ -165,32 +193,8 @@ export class Failover implements Service {
       return agent !== "silent" && announced ? [{ nodeId, name: this.#nameOf(nodeId), ...announced }] : [];
     });
     const holder = boxes.find(({ nodeId }) => this.#allRecords.get(nodeId)?.record.holdsAddress);
-    const addresses = new Set(
-      [this.#address, ...boxes.map(({ address }) => address)].flatMap((each) => each ?? []),
-    );
     const isHeld = holder?.address && holder.addressState === "held" && now.raft.leader !== null;
-    return {
-      holder: isHeld ? holder.name : null,
-      notes: [
-        ...(isHeld ? [`The site address ${holder.address} is held by ${holder.name}.`] : []),
-        ...boxes.flatMap(({ name, vote }) =>
-          vote ? [`${name} votes but does not run Kubernetes: ${vote}`] : [],
-        ),
-      ],
-      problems: [
-        ...(addresses.size > 0 && !isHeld ? ["No box currently holds the site address."] : []),
-        ...(addresses.size > 1
-          ? [
-              `The boxes have different site addresses: ${[...addresses].join(", ")}. Set the same address on every box.`,
-            ]
-          : []),
-        ...boxes.flatMap(({ name, problems }) => problems.map((sentence) => `${name}: ${sentence}`)),
-      ],
-    };
-  }
-
-  problems(): readonly string[] {
-    return this.status().problems;
+    return { boxes, holder: isHeld ? holder : null };
   }
 
   onStatus(status: AgentStatus): void {

@@ -1,5 +1,7 @@
 import { connect } from "node:tls";
-import { bool, lenientObject, list, literal, nullable, text } from "../../platform/codec.ts";
+import { PROBLEM_LIST } from "../../core/membership/view/node-problems.ts";
+import type { Problem } from "../../core/membership/view/problems.ts";
+import { bool, lenientObject, literal, nullable, text } from "../../platform/codec.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { BoxRecord, RecordChange, Records } from "./records.ts";
 
@@ -25,7 +27,7 @@ export interface FailoverStatus {
   readonly hasLease: boolean;
   /** The reason why the box only votes and does not run Kubernetes. Null if it runs Kubernetes or was never meant to. */
   readonly vote: string | null;
-  readonly problems: readonly string[];
+  readonly problems: readonly Problem[];
 }
 
 export const FAILOVER_STATUS = lenientObject<FailoverStatus>(
@@ -34,7 +36,7 @@ export const FAILOVER_STATUS = lenientObject<FailoverStatus>(
     addressState: nullable(literal(["held", "failed"])),
     hasLease: bool,
     vote: nullable(text),
-    problems: list(text),
+    problems: PROBLEM_LIST,
   },
   { address: null, addressState: null, hasLease: false, vote: null, problems: [] },
 );

@@ -3,6 +3,7 @@ import { readFile } from "node:fs/promises";
 import { BlockList } from "node:net";
 import { networkInterfaces } from "node:os";
 import type { NetworkAddress } from "../../core/config/setting-kind.ts";
+import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { addressInProc } from "../../platform/files/system-files.ts";
@@ -17,8 +18,8 @@ export interface Fence {
   allowPods(lease: PodsLease): Promise<void>;
   /** Lets the box hold the site address until `endMs`. Releases the address instead if `endMs` is 0 or `addressObstacle` reports one. */
   allowAddress(endMs: number): Promise<void>;
-  /** Why this box cannot hold the site address, and what to do; null if it can. */
-  addressObstacle(): string | null;
+  /** Why this box cannot hold the site address, or null if it can. */
+  addressObstacle(): Problem | null;
 }
 
 export interface PodsLease {
@@ -39,7 +40,7 @@ export function systemFence(site: NetworkAddress | null, others: () => readonly 
       `${AGENT_DIRECTORY}/${name}`,
       `${[Math.floor(endMs / TICK_MS), ...words].join(" ")}\n`,
     ).catch((cause: unknown) => {
-      const message = `Cannot reach the fence service (${messageOf(cause)}). Run the agent as trivet.service.`;
+      const message = `Cannot reach the fence service (${messageOf(cause)}).`;
       throw new TrivetError("no-fence", message, { cause });
     });
   return {
@@ -57,15 +58,20 @@ export function systemFence(site: NetworkAddress | null, others: () => readonly 
         : write("address.lease", 0, []);
     },
     addressObstacle: () =>
-      site === null ? "No site address is configured." : findInterface(site, others()).obstacle,
+      site === null ? failing("No site address is configured.") : findInterface(site, others()).obstacle,
   };
+}
+
+/** Returns a problem of the fence or of the site address. */
+export function failing(text: string, remedy?: string): Problem {
+  return createProblem("failover-does-not-work", "failover", text, remedy);
 }
 
 /** Returns the network interface for the site address, or the reason why none is suitable. */
 function findInterface(
   site: NetworkAddress,
   others: readonly string[],
-): { readonly device: string; readonly obstacle: null } | { readonly obstacle: string } {
+): { readonly device: string; readonly obstacle: null } | { readonly obstacle: Problem } {
   const network = new BlockList();
   network.addSubnet(site.address, site.prefix);
   // Find this box's own addresses on that network. Skip /32 addresses, because that is how the fence adds the site address.
@@ -77,13 +83,18 @@ function findInterface(
   // Node may report an alias such as eth0:1 as the interface name, so strip the suffix.
   const device = own[0]?.name.replace(/:.*/, "");
   if (device === undefined)
-    return { obstacle: "This box has no IP address on that network, or its cable is unplugged." };
+    return {
+      obstacle: failing(
+        "This box has no IP address on that network, or its cable is unplugged.",
+        "Check the cable and the setting site-address.",
+      ),
+    };
   if ([...own.map(({ address }) => address), ...others, ...readGateways()].includes(site.address))
-    return { obstacle: "The address is in use by a box or a router. Choose an unused one." };
+    return { obstacle: failing("The address is in use by a box or a router.", "Choose an unused one.") };
   if (!["/usr/bin/arping", "/usr/sbin/arping"].some((path) => existsSync(path)))
-    return { obstacle: "arping is missing. Run: apt install iproute2 iputils-arping" };
+    return { obstacle: failing("arping is missing.", "Run: apt install iproute2 iputils-arping") };
   if (!existsSync(FENCE_DIRECTORY))
-    return { obstacle: "The fence service is not running. See: systemctl status trivet-fence" };
+    return { obstacle: failing("The fence service is not running.", "See: systemctl status trivet-fence") };
   return { device, obstacle: null };
 }
 

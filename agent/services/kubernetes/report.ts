@@ -1,4 +1,4 @@
-import { type Problem, problemsOf } from "../../core/membership/view/problems.ts";
+import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
 import type { ProgramName } from "./box-layout.ts";
 
 /** The state of Kubernetes that a box announces in its presence. */
@@ -15,11 +15,10 @@ export interface BoxState {
   readonly isReady: boolean;
   /** The number of pods that have not ended. */
   readonly pods: number;
-  /** One message per problem, including what to do about it. */
-  readonly problems: readonly string[];
+  readonly problems: readonly Problem[];
 }
 
-export interface BoxReport extends BoxState {
+export interface BoxReport extends Omit<BoxState, "problems"> {
   readonly nodeId: string;
   /** The name of the box's Kubernetes Node. */
   readonly name: string;
@@ -36,22 +35,16 @@ export interface BoxReport extends BoxState {
 export interface KubernetesReport {
   /** One sentence, such as "3 of 3 nodes ready, 12 pods". */
   readonly health: string;
-  /** True if all nodes are ready, the controllers are running, and there are no problems. */
+  /** True if all nodes are ready, the controllers are running, and no problem of Kubernetes needs attention. */
   readonly isWell: boolean;
   readonly boxes: readonly BoxReport[];
   /** The enabled add-ons. */
   readonly addons: readonly string[];
-  /** One message per problem anywhere in the cluster, including what to do about it. */
-  readonly problems: readonly string[];
-  /** Like `problems`, but for things that the operator has yet to do. They do not affect `isWell`. */
-  readonly warnings: readonly string[];
 }
 
-export function kubernetesProblems(report: KubernetesReport | null | undefined): Problem[] {
-  return [
-    ...problemsOf("kubernetes-is-not-healthy", report?.problems),
-    ...problemsOf("kubernetes-needs-a-setup-step", report?.warnings),
-  ];
+/** Returns a problem that keeps Kubernetes, or a part of it, from working. */
+export function unhealthy(text: string, remedy?: string): Problem {
+  return createProblem("kubernetes-is-not-healthy", "kubernetes", text, remedy);
 }
 
 export function describeBoxState({ isUp, isReady, out }: BoxReport): string {

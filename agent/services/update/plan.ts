@@ -1,15 +1,16 @@
 import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import type { Problem } from "../../core/membership/view/problems.ts";
 import type { PendingSettings } from "../../core/startup/live-settings.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { ARCHITECTURE, checkOrder, type Installed } from "../fleet/artifact-policy.ts";
 import { parseChannel } from "../fleet/document/channel-document.ts";
 import { type DesiredState, desiredState } from "../fleet/document/desired-state.ts";
-import type { FleetNote } from "../fleet/site/fleet-note.ts";
+import { type ChangeProblemId, changeProblem } from "../fleet/site/change-problems.ts";
 import type { SiteFleet } from "../fleet/site/fleet-site.ts";
 import type { BoxReport } from "../kubernetes/report.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import { planMinorUpgrade } from "./readiness.ts";
-import { noteOn } from "./report.ts";
+import { releaseProblem } from "./report.ts";
 import { findFailure, SETTINGS_RELEASE, type SiteState, type Wanted } from "./site-state.ts";
 import type { Job, Staged } from "./staging.ts";
 import type { Candidate } from "./turn.ts";
@@ -59,11 +60,14 @@ export interface Plan {
   /** True if this box is waiting for the turn: it has no obstacle, and it has packages ready or is still downloading. */
   readonly isQueued: boolean;
   readonly workloads: readonly WorkloadTarget[];
-  readonly notes: readonly FleetNote[];
+  readonly problems: readonly Problem[];
 }
 
 /** This box's progress with one software entry. `staged` is set once the artifact is ready and acceptable. */
-type Progress = Omit<FleetNote, "what"> & { readonly staged?: Staged };
+interface Progress {
+  readonly problem: Problem;
+  readonly staged?: Staged;
+}
 
 /** Decides what this box does next, and what it reports. Pure. */
 export function planUpdates(situation: Situation): Plan {
@@ -78,25 +82,22 @@ export function planUpdates(situation: Situation): Plan {
   const progress = new Map(lacking.map((each) => [each.name, assess(each, installed, situation)]));
   const staged = [...progress.values()].flatMap((each) => each.staged ?? []);
   const ready = staged.filter(({ manifest }) => manifest.kind !== "workload");
-  const isDownloading = [...progress.values()].some((each) => each.is === "updating" && !each.staged);
+  const isDownloading = [...progress.values()].some((each) => isRunning(each) && !each.staged);
   const fresh = staged.flatMap(({ manifest }) => (manifest.kind === "workload" ? [manifest.name] : []));
   const names = new Set([...fresh, ...Object.keys(state.workloads)]);
   const workloads = [...(site ? names : [])].map((name) => targetOf(name, situation, progress.get(name)));
   ready.sort((one, other) => one.release.number - other.release.number);
-  // Drop the progress note of the release that this box is installing, because `buildUpdateReport` already reports that installation.
+  // Drop the progress of the release that this box is installing, because `listUpdateProblems` already reports that installation.
   if (state.turn?.nodeId === node.id && obstacle === null) progress.delete(state.turn.release.name);
-  const notes = [...progress].map(([name, { staged: _, ...note }]) => ({
-    what: `software/${name}`,
-    ...note,
-  }));
+  const problems = [...progress.values()].map(({ problem }) => problem);
   for (const { name, goal } of workloads.filter(({ goal }) => goal === "remove" || goal === "roll back"))
-    notes.push({ what: `software/${name}`, is: "updating", why: `trying to ${goal} its objects` });
+    problems.push(changeProblem("an-update-is-running", `software/${name}`, `trying to ${goal} its objects`));
   // Report a change that root has made with apt, but do not revert it, because it may be a repair.
   for (const { name } of wanted) {
     const { version, actual } = packages[name] ?? {};
     if (actual === undefined) continue;
     const why = `${version} has been ${actual === null ? "removed" : `replaced by ${actual}`} on the box`;
-    notes.push({ what: `software/${name}`, node: node.name, is: "overridden", why });
+    problems.push(changeProblem("a-box-overrides-the-fleet", `software/${name}`, why, node.name));
   }
   return {
     installed,
@@ -106,7 +107,7 @@ export function planUpdates(situation: Situation): Plan {
     candidates: isDownloading ? [] : ready.map((each) => ({ ...each, drain: needsDrain(each, situation) })),
     isQueued: (isDownloading || ready.length > 0) && obstacle === null,
     workloads,
-    notes,
+    problems,
   };
 }
 
@@ -119,11 +120,11 @@ export interface RestartSituation extends Pick<Situation, "state" | "node"> {
   readonly obstacle: string | null;
 }
 
-export type RestartPlan = Pick<Plan, "candidates" | "isQueued" | "notes">;
+export type RestartPlan = Pick<Plan, "candidates" | "isQueued" | "problems">;
 
 /** Like `planUpdates`, for settings. Their values stand in for a release's file, so only other values or a new attempt follow a failure. */
 export function planRestart({ state, node, pending, attempt, obstacle }: RestartSituation): RestartPlan {
-  const idle = { candidates: [], isQueued: false, notes: [] };
+  const idle = { candidates: [], isQueued: false, problems: [] };
   if (pending === null) return idle;
   const { names, sha256 } = pending;
   const release = {
@@ -138,14 +139,14 @@ export function planRestart({ state, node, pending, attempt, obstacle }: Restart
   const failure = findFailure(state, release);
   if (failure) {
     const why = `${failure.why.replace(/\.$/, "")}. To try again, set restart-attempt: ${attempt + 1}`;
-    return { ...idle, notes: [noteOn({ ...failure, why }, "failed")] };
+    return { ...idle, problems: [releaseProblem("a-change-has-failed", { ...failure, why })] };
   }
   const why = obstacle ?? "waiting for its turn to restart";
   const hasTurn = state.turn?.nodeId === node.id && state.turn.release.name === SETTINGS_RELEASE;
   return {
     candidates: [{ release, drain: false, path: "" }],
     isQueued: obstacle === null,
-    notes: hasTurn ? [] : [noteOn({ release, node: node.name, why }, "pending")],
+    problems: hasTurn ? [] : [releaseProblem("an-update-is-pending", { release, node: node.name, why })],
   };
 }
 
@@ -154,30 +155,36 @@ function assess(wanted: Wanted, installed: Installed, situation: Situation): Pro
   const { name, sha256 } = wanted;
   const { name: node, id: nodeId } = situation.node;
   const failure = findFailure(state, wanted);
-  if (failure) return noteOn(failure, "failed");
+  if (failure) return { problem: releaseProblem("a-change-has-failed", failure) };
+  const progress = (id: ChangeProblemId, why: string, box?: string): Progress => ({
+    problem: changeProblem(id, `software/${name}`, why, box),
+  });
   const { staged, fault } = jobOf(wanted) ?? {};
-  // Show progress in steps of 10 %, because each change of a note is reported to the operator.
+  // Show progress in steps of 10 %, because each change of a text is reported to the operator.
   const tenths = Math.floor((10 * (files.find((file) => file.sha256 === sha256)?.bytes ?? 0)) / wanted.bytes);
-  if (!staged)
-    return { is: fault?.is ?? "updating", node, why: fault?.why ?? `downloading, ${10 * tenths} %` };
+  if (!staged && fault)
+    return progress(fault.is === "failed" ? "a-change-has-failed" : "an-update-is-pending", fault.why, node);
+  if (!staged) return progress("an-update-is-running", `downloading, ${10 * tenths} %`, node);
   const { manifest } = staged;
   try {
     checkOrder(manifest, installed[name]);
     planMinorUpgrade(manifest, boxes, nodeId);
   } catch (error) {
-    return { is: "failed", node, why: messageOf(error) };
+    return progress("a-change-has-failed", messageOf(error), node);
   }
-  if (manifest.kind !== "workload")
-    return {
-      is: "pending",
-      node,
-      why: `${manifest.version}: ${obstacle ?? "waiting for its turn, and for any other download"}`,
-      staged,
-    };
+  if (manifest.kind !== "workload") {
+    const why = `${manifest.version}: ${obstacle ?? "waiting for its turn, and for any other download"}`;
+    return { ...progress("an-update-is-pending", why, node), staged };
+  }
   if (site?.software.get(name)?.sha256 !== sha256)
-    return { is: "failed", why: "a workload cannot be in a rule for a `node` or an `arch`" };
-  if (boxes.length === 0) return { is: "pending", node, why: "waiting for a box that runs Kubernetes" };
-  return { is: "updating", why: `applying ${manifest.version}`, staged };
+    return progress("a-change-has-failed", "a workload cannot be in a rule for a `node` or an `arch`");
+  if (boxes.length === 0)
+    return progress("an-update-is-pending", "waiting for a box that runs Kubernetes", node);
+  return { ...progress("an-update-is-running", `applying ${manifest.version}`), staged };
+}
+
+function isRunning({ problem }: Progress): boolean {
+  return problem.id === "an-update-is-running";
 }
 
 function needsDrain({ manifest }: Staged, { boxes, node }: Situation): boolean {
@@ -191,7 +198,7 @@ function needsDrain({ manifest }: Staged, { boxes, node }: Situation): boolean {
 
 function targetOf(name: string, { state, site, jobOf }: Situation, progress?: Progress): WorkloadTarget {
   // The goal is `update` even while a restarted box verifies the artifact again. Otherwise a half-applied update would be rolled back.
-  if (progress?.is === "updating") return { name, goal: "update", staged: progress.staged };
+  if (progress && isRunning(progress)) return { name, goal: "update", staged: progress.staged };
   const { good, isMixed } = state.workloads[name] ?? {};
   if (!good || !site?.software.has(name)) return { name, goal: "remove", staged: undefined };
   return { name, goal: isMixed ? "roll back" : "keep", staged: jobOf(good)?.staged };

@@ -2,7 +2,7 @@ import type { Peer } from "../../core/bus/mesh/peer-table.ts";
 import { TIME_WINDOW } from "../../core/config/setting-kind.ts";
 import type { Settings } from "../../core/config/settings.ts";
 import type { AgentStatus, MemberStatus } from "../../core/membership/view/agent-status.ts";
-import { announcedConditions, CONDITIONS, mayStandIn } from "../../core/membership/view/conditions.ts";
+import { announcedProblems, findPreventing, summarize } from "../../core/membership/view/node-problems.ts";
 import { HA_VOTERS } from "../../core/placement/plan/choose-members.ts";
 import { parseScoreNote } from "../../core/placement/score-note.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -42,8 +42,8 @@ export function whyNeeded({ node, cluster, raft, members }: AgentStatus, peers: 
     const peer = peers.get(nodeId);
     if (!reachable || !peer?.up)
       return `${name} is unreachable. If it is gone for good, plug in a new box or run trivet node remove`;
-    const condition = announcedConditions(peer).find((code) => !mayStandIn([code]));
-    if (condition) return `${name} ${CONDITIONS[condition]}`;
+    const problem = findPreventing("stand in", announcedProblems(peer));
+    if (problem) return summarize(name, problem);
   }
   return null;
 }

@@ -1,6 +1,7 @@
+import { type Problem, worstFirst } from "../../core/membership/view/problems.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import type { Installed } from "../fleet/artifact-policy.ts";
-import type { FleetNote } from "../fleet/site/fleet-note.ts";
+import { type ChangeProblemId, changeProblem } from "../fleet/site/change-problems.ts";
 import type { SoftwareReport } from "../fleet/site/fleet-report.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import { type Failure, SETTINGS_RELEASE, type SiteState } from "./site-state.ts";
@@ -13,10 +14,16 @@ export interface NodeUpdates {
   readonly imported: readonly string[];
   /** See `Plan`. */
   readonly isQueued: boolean;
-  readonly notes: readonly FleetNote[];
+  readonly problems: readonly Problem[];
 }
 
-export const NO_UPDATES: NodeUpdates = { installed: [], files: [], imported: [], isQueued: false, notes: [] };
+export const NO_UPDATES: NodeUpdates = {
+  installed: [],
+  files: [],
+  imported: [],
+  isQueued: false,
+  problems: [],
+};
 
 /** The site's update status as one agent sees it. It is part of `/status` and `/overview`. */
 export interface UpdateReport extends SoftwareReport {
@@ -26,36 +33,32 @@ export interface UpdateReport extends SoftwareReport {
   readonly hasInstaller?: boolean;
 }
 
-export function noteOn({ release, node, why }: Failure, is: FleetNote["is"]): FleetNote {
-  const what = release.name === SETTINGS_RELEASE ? "settings" : `software/${release.name}`;
-  return { what, ...(node && { node }), is, why: `${release.version}: ${why}` };
+/** Returns a problem whose reason begins with the release's version. */
+export function releaseProblem(id: ChangeProblemId, { release, node, why }: Failure): Problem {
+  const subject = release.name === SETTINGS_RELEASE ? "settings" : `software/${release.name}`;
+  return changeProblem(id, subject, `${release.version}: ${why}`, node);
 }
 
 /** Combines what the reachable boxes announce with the site's state. */
-export function buildUpdateReport(
-  nodes: readonly NodeUpdates[],
-  { turn, failures }: SiteState,
-): UpdateReport {
+export function buildUpdateReport(nodes: readonly NodeUpdates[], { turn }: SiteState): UpdateReport {
   const installed = nodes.flatMap((node) => node.installed).sort((one, other) => one.number - other.number);
   const releasesOf = (name: string) => installed.filter((each) => each.name === name);
   const versionsOf = (name: string): string =>
     [...new Set(releasesOf(name).map(({ version }) => version))].join(", ");
-  // Remove duplicates, because several boxes may report the same failure or workload.
-  const notes = new Map(
-    nodes
-      .flatMap((node) => node.notes)
-      .map((note) => [[note.what, note.node, note.why, note.digest].join(), note]),
-  );
-  // A failure stays visible until a newer release is installed or fails.
-  const history = [...new Map(failures.map((failure) => [failure.release.name, failure])).values()]
-    .filter(({ release }) => release.name !== SETTINGS_RELEASE)
-    .filter(({ release }) => releasesOf(release.name).every(({ number }) => number < release.number))
-    .map((failure) => noteOn(failure, "rolled back"))
-    .filter(({ what }) => ![...notes.values()].some((note) => note.what === what && note.is === "failed"));
-  // Build the note about the turn from the stored state, because the box that has the turn may be restarting.
-  const holding = turn ? [noteOn({ ...turn, why: `${turn.step} in its turn` }, "updating")] : [];
   const software = Object.fromEntries(installed.map(({ name }) => [name, versionsOf(name)]).sort());
-  return { turn: turn?.node ?? null, software, notes: [...holding, ...notes.values(), ...history] };
+  return { turn: turn?.node ?? null, software };
+}
+
+/**
+ * Lists the site's unfinished and failed updates. The stored `failures` only keep a release from being tried again. A failure is a problem
+ * for as long as some box is asked to install that release, and that box announces it.
+ */
+export function listUpdateProblems(nodes: readonly NodeUpdates[], { turn }: SiteState): readonly Problem[] {
+  // The turn comes from the stored state, because the box that has it may be restarting.
+  const holding = turn
+    ? [releaseProblem("an-update-is-running", { ...turn, why: `${turn.step} in its turn` })]
+    : [];
+  return worstFirst([...holding, ...nodes.flatMap(({ problems }) => problems)]);
 }
 
 export function addUpdateMetrics(
@@ -63,8 +66,11 @@ export function addUpdateMetrics(
   node: string,
   own: NodeUpdates,
   report: UpdateReport,
+  problems: readonly Problem[],
 ): void {
-  const count = (kinds: RegExp): number => report.notes.filter(({ is }) => kinds.test(is)).length;
+  const unfinished = problems.filter(
+    ({ id }) => id === "an-update-is-pending" || id === "an-update-is-running",
+  );
   const versions = own.installed.map(({ name, version }) => [{ name, version }, 1] as const);
   // Labels: name, version
   text.gauge("trivet_software_info", "The releases that updates have installed on this box.", versions);
@@ -73,10 +79,5 @@ export function addUpdateMetrics(
     "1 if it is this box's turn to install an update. The boxes of a site update one at a time.",
     Number(report.turn === node),
   );
-  text.gauge("trivet_updates_pending", "Number of the site's unfinished updates.", count(/pending|updating/));
-  text.gauge(
-    "trivet_updates_failed",
-    "Number of failed updates and expired channels.",
-    count(/failed|expired/),
-  );
+  text.gauge("trivet_updates_pending", "Number of the site's unfinished updates.", unfinished.length);
 }

@@ -115,6 +115,6 @@ function findFaults(options: RestartsOptions): ReadonlyMap<string, string> {
     faults.set("kubernetes", "the Kubernetes node is not ready");
   // The part is named after the address, so that a fault of the previous address does not excuse the new one.
   if (address !== undefined && (!failover?.address || failover.addressState === "failed"))
-    faults.set(address, failover?.problems.at(-1) ?? `the box cannot hold the site address ${address}`);
+    faults.set(address, failover?.problems.at(-1)?.text ?? `the box cannot hold the site address ${address}`);
   return faults;
 }

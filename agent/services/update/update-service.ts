@@ -1,4 +1,5 @@
 import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import type { Problem } from "../../core/membership/view/problems.ts";
 import type { Service } from "../../core/membership/view/service.ts";
 import { ObjectMirror } from "../../core/replica/object-mirror.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
@@ -51,6 +52,10 @@ export class UpdateService implements Service {
 
   status(): UpdateReport | null {
     return this.#updater?.report ?? null;
+  }
+
+  problems(): readonly Problem[] {
+    return this.#updater?.problems ?? [];
   }
 
   metrics(text: MetricsText): void {

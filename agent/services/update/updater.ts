@@ -4,7 +4,9 @@ import type { Bus } from "../../core/bus/bus.ts";
 import type { Settings } from "../../core/config/settings.ts";
 import { ClusterNodes } from "../../core/membership/controller/cluster-nodes.ts";
 import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import { PROBLEM_LIST } from "../../core/membership/view/node-problems.ts";
 import { peersIn } from "../../core/membership/view/presence.ts";
+import { type Problem, worstFirst } from "../../core/membership/view/problems.ts";
 import type { ScoreCard } from "../../core/placement/score-note.ts";
 import type { ObjectsService } from "../../core/replica/objects-service.ts";
 import type { DatabaseService } from "../../core/replica/sql-service.ts";
@@ -14,7 +16,7 @@ import type { MetricsText } from "../../platform/metrics-text.ts";
 import type { ServiceManager } from "../../platform/service-manager.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { listPresent } from "../fleet/artifact-policy.ts";
-import type { FleetNote } from "../fleet/site/fleet-note.ts";
+import { changeProblem } from "../fleet/site/change-problems.ts";
 import type { SiteFleet } from "../fleet/site/fleet-site.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import { ArtifactCache } from "./artifact-cache.ts";
@@ -22,7 +24,13 @@ import { pollChannel } from "./channel.ts";
 import { installerAt } from "./installer-client.ts";
 import { findGoal, type Goal, type Plan, planRestart, planUpdates, type RestartPlan } from "./plan.ts";
 import { mustMoveVote, planMinorUpgrade, whyNeeded, whyOutsideWindow } from "./readiness.ts";
-import { addUpdateMetrics, buildUpdateReport, NO_UPDATES, type UpdateReport } from "./report.ts";
+import {
+  addUpdateMetrics,
+  buildUpdateReport,
+  listUpdateProblems,
+  NO_UPDATES,
+  type UpdateReport,
+} from "./report.ts";
 import { Restarts, type RestartsOptions } from "./restarts.ts";
 import { parseState, SETTINGS_RELEASE, type Turn } from "./site-state.ts";
 import { Staging } from "./staging.ts";
@@ -53,8 +61,8 @@ const CALM_MS = 10_000;
 const VOTE_MS = 300_000;
 /** The initial delay before a failed poll of the installer or the channel is retried. */
 const RETRY_MS = 10_000;
-/** Limits on the notes that a box announces, because its presence message has a maximum size. */
-const [NOTES_MAX, NOTE_LENGTH_MAX] = [6, 400];
+/** A box announces only this many problems, because its presence message has a maximum size. */
+const PROBLEMS_MAX = 6;
 /** dpkg rewrites this file whenever a package changes. */
 const DPKG_STATUS = "/var/lib/dpkg/status";
 const DPKG_POLL_MS = 10_000;
@@ -68,7 +76,9 @@ const BACKUP_FILE = "before-kubernetes-upgrade.db";
  */
 export class Updater {
   presence = NO_UPDATES;
-  report: UpdateReport = { turn: null, software: {}, notes: [] };
+  report: UpdateReport = { turn: null, software: {} };
+  /** The problems of updates anywhere in the site. */
+  problems: readonly Problem[] = [];
   readonly #options: UpdaterOptions;
   readonly #cache: ArtifactCache;
   readonly #staging: Staging;
@@ -156,7 +166,7 @@ export class Updater {
   }
 
   addMetrics(text: MetricsText): void {
-    addUpdateMetrics(text, this.#options.settings.name, this.presence, this.report);
+    addUpdateMetrics(text, this.#options.settings.name, this.presence, this.report, this.problems);
   }
 
   /** Catches errors from `act`, because a broken release on another box may send bad data. That must stop updates, but not the agent. */
@@ -164,10 +174,9 @@ export class Updater {
     try {
       act();
     } catch (error) {
-      const notes = [{ what: "software", is: "pending", why: messageOf(error) } as const];
+      this.problems = [changeProblem("an-update-is-pending", "software", messageOf(error))];
       [this.#plan, this.#restartPlan] = [null, null];
-      this.presence = { ...NO_UPDATES, notes };
-      this.report = { ...this.report, notes };
+      this.presence = { ...NO_UPDATES, problems: this.problems };
     }
   }
 
@@ -199,36 +208,35 @@ export class Updater {
       turn?.nodeId === nodeId && (status.members.length === 2 || mustMoveVote(status, bus.peers()));
     const isCalm = turn === null && [plan, restart].some(isReady);
     this.#calmSinceMs = isCalm ? Math.min(this.#calmSinceMs, clock.nowMs()) : Number.POSITIVE_INFINITY;
-    const notes = [...plan.notes, ...restart.notes, ...this.#otherNotes(goal)].sort((one, other) =>
-      one.is.localeCompare(other.is),
-    );
+    const problems = worstFirst([...plan.problems, ...restart.problems, ...this.#otherProblems(goal)]);
     const digest = this.#fleet && { digest: this.#fleet.etag };
     this.presence = {
       installed: listPresent(plan.installed),
       files: this.#cache.files,
       imported: this.#workloads?.imported ?? [],
       isQueued: plan.isQueued || restart.isQueued,
-      notes: notes.slice(0, NOTES_MAX).map((note) => ({
-        ...note,
-        why: note.why.slice(0, NOTE_LENGTH_MAX),
-        ...(note.is === "failed" && digest),
-      })),
+      problems: problems
+        .slice(0, PROBLEMS_MAX)
+        .map((problem) => ({ ...problem, ...(problem.id === "a-change-has-failed" && digest) })),
     };
-    const report = buildUpdateReport([this.presence, ...this.#peers.values()], goal.state);
-    this.report = { ...report, hasInstaller: installer === null };
+    const nodes = [this.presence, ...this.#peers.values()];
+    this.report = { ...buildUpdateReport(nodes, goal.state), hasInstaller: installer === null };
+    this.problems = listUpdateProblems(nodes, goal.state);
   }
 
-  *#otherNotes({ state, channelExpiresMs }: Goal): Iterable<FleetNote> {
+  *#otherProblems({ state, channelExpiresMs }: Goal): Iterable<Problem> {
     const { nodeId, settings, clock } = this.#options;
     const [node, { channel, installer }] = [settings.name, this.#faults];
     if (installer && state.turn?.nodeId === nodeId && state.turn.release.name !== SETTINGS_RELEASE)
-      yield { what: "turn", node, is: "pending", why: messageOf(installer) };
-    for (const why of this.#workloads?.problems ?? []) yield { what: "workloads", node, is: "pending", why };
-    const is = isTrivetError(channel, "document-refused", "untrusted") ? "refused" : "unreachable";
-    if (channel) yield { what: "channel", node, is, why: messageOf(channel) };
+      yield changeProblem("an-update-is-pending", "turn", messageOf(installer), node);
+    for (const why of this.#workloads?.problems ?? [])
+      yield changeProblem("an-update-is-pending", "workloads", why, node);
+    const isRefused = isTrivetError(channel, "document-refused", "untrusted");
+    const id = isRefused ? "a-document-is-refused" : "head-office-is-unreachable";
+    if (channel) yield changeProblem(id, "channel", messageOf(channel), node);
     if (channelExpiresMs === null || clock.wallMs() < channelExpiresMs) return;
     const why = `its newest file was valid until ${new Date(channelExpiresMs).toISOString()}, so updates may be missing`;
-    yield { what: "channel", is: "expired", why };
+    yield changeProblem("the-update-channel-has-expired", "channel", why);
   }
 
   /** What the other reachable boxes announce, by node id. */
@@ -236,7 +244,10 @@ export class Updater {
     const { bus, clusterId } = this.#options;
     const peers = peersIn(bus.peers(), clusterId() ?? "");
     return new Map<string, typeof NO_UPDATES>(
-      peers.map(({ nodeId, presence }) => [nodeId, { ...NO_UPDATES, ...Object(presence.extra?.["update"]) }]),
+      peers.map(({ nodeId, presence }) => {
+        const announced = { ...NO_UPDATES, ...Object(presence.extra?.["update"]) };
+        return [nodeId, { ...announced, problems: PROBLEM_LIST.read(announced.problems) }];
+      }),
     );
   }
 

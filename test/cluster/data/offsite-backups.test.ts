@@ -14,6 +14,7 @@ import { decryptAge, encryptAge } from "../../../agent/services/backup/encryptio
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
+import { ownProblems } from "../../harness/problems.ts";
 import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
@@ -107,7 +108,7 @@ t.test("a failed upload is reported, and leaves nothing behind", async (t) => {
     t.teardown(() => cluster.end());
     const agent = await cluster.untilLed();
     await agent.execute(["CREATE TABLE sale (what)", "INSERT INTO sale VALUES (randomblob(900000))"]);
-    await agent.untilStatus("the failure", ({ node }) => reason.test(JSON.stringify(node.conditions)));
+    await agent.untilStatus("the failure", (status) => reason.test(JSON.stringify(ownProblems(status))));
     const descriptors = `/proc/${agent.pid}/fd`;
     await until("no scratch file is open", DEADLINE_MS, async () => {
       const names = await readdir(descriptors);
@@ -169,8 +170,8 @@ t.test(
       async () => shop.lines.find((line) => line.includes("Uploaded a backup.")) ?? null,
     );
     t.match(await proxyLog(), `CONNECT 127.0.0.1:${port} `, "it went through the proxy");
-    await refused.untilStatus("the failure", ({ node }) =>
-      /Cannot upload a backup: .* HTTP 403/.test(JSON.stringify(node.conditions)),
+    await refused.untilStatus("the failure", (status) =>
+      /Cannot upload a backup: .* HTTP 403/.test(JSON.stringify(ownProblems(status))),
     );
     const refusedMs = performance.now();
     t.notMatch(

@@ -178,12 +178,13 @@ t.test("row changes reach readers on any box", async (t) => {
     t.teardown(() => alone.end());
     const agent = await alone.untilLed();
     await agent.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY)"]);
-    const shown = /captures \$rows\/sale\n +The table later is not captured/;
+    const shown = /^warning +The table later is not captured.*captures \$rows\/sale$/ms;
     await until(
       "status shows it",
       DEADLINE_MS,
       async () => shown.test((await runTrivet(["status", "--api", agent.url])).stdout) || null,
     );
+    t.match(await runTrivet(["status", "--check", "--api", agent.url]), { code: 3, stdout: /^degraded: / });
     t.match(await runTrivet(["capture", "sale", "--off", "--api", agent.url]), {
       code: 1,
       stderr: /Change that setting/,

@@ -139,8 +139,7 @@ async function askPrometheus(t: Test, cluster: TestCluster, directory: string): 
     ([, expr = ""]) => expr,
   );
   const names = new Set(expressions.flatMap((expr) => expr.match(/trivet_\w+/g) ?? []));
-  // No node of this cluster writes backups, or runs Kubernetes.
-  names.delete("trivet_kubernetes_problems");
+  // No node of this cluster writes backups.
   names.delete("trivet_backup_last_success_timestamp_seconds");
   for (const name of names) t.ok((await ask(name)).length > 0, name);
 }

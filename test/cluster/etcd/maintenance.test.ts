@@ -160,7 +160,8 @@ t.test("backups, snapshots and the quota of etcd's key space", async (t) => {
     t.match(await run(second, ["txn"], "\ndel z\n\nget z\n\n"), /^SUCCESS/);
     t.match(await n2.execute(["INSERT INTO sale VALUES ('more')"]), { status: 200 });
     t.match(await n2.untilStatus("it hears of it", ({ etcd }) => etcd?.isFull === true), {
-      cluster: { health: /^HA: yes/, problems: [{ text: "n1 has exceeded the etcd quota." }] },
+      problems: [{ text: "n1 has exceeded the etcd quota." }],
+      cluster: { health: /^degraded: 3 of 3 voters, tolerates 1 more failure/ },
       unready: { leader: null },
     });
     await etcdctl("alarm", "disarm");

@@ -7,7 +7,7 @@ import { OwnBrokerDesk } from "./own-broker.ts";
 
 needPrograms("openssl");
 
-const problemsIn = (stdout: string): readonly string[] => stdout.match(/^problem.*/gm) ?? [];
+const problemsIn = (stdout: string): readonly string[] => stdout.match(/^warning.*\n.*/gm) ?? [];
 
 // The tests mostly wait for messages that never come.
 t.jobs = 4;
@@ -69,7 +69,7 @@ void t.test("it reports a lost document, and a login that fails", async (t) => {
   t.match(await as("operator:wrong"), {
     code: 3,
     stdout:
-      /^problem +login .*Not authorized.*\n +See \S+#the-fleets-broker-fails-a-check\n\n1 problem, 0 ok/,
+      /^warning +login .*Not authorized.*\n +Check the address.*\n +See \S+#the-fleets-broker-fails-a-check\n\n1 problem, 0 ok/,
   });
   t.match(await desk.try("fleet doctor --node nats-1"), { code: 2, stderr: /--node must be/ });
 });

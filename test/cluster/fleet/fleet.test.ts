@@ -16,6 +16,7 @@ import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile, operate } from "../../harness/key-cluster.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { parameter } from "../../harness/parameter.ts";
+import { changesIn } from "../../harness/problems.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
@@ -254,12 +255,12 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     const lost = await follower(other);
     await lost.kill();
     t.match(
-      await untilShown(new RegExp(`^problem +${lost.name} is unreachable$`, "m")),
-      /exit code 3.*health +degraded/s,
+      await untilShown(new RegExp(`^warning +${lost.name} is unreachable\\.$`, "m")),
+      /exit code 3.*health +degraded.*`trivet --site 0007 node remove NAME`\.\n +See \S+#a-node-is-unreachable$/ms,
     );
     // The leader holds the broker connection, so the last box now has to connect.
     await (await other.untilLed()).kill();
-    t.match(await untilShown(/health +no quorum/), /exit code 4.*problem +1 of 3 voters are reachable/s);
+    t.match(await untilShown(/health +no quorum/), /exit code 4.*critical +1 of 3 voters are reachable/s);
   });
 });
 
@@ -342,8 +343,12 @@ t.test(
         await write({ "backup-keep": 3 }, false, { till: { vat: "nineteen" } });
         const rejected = rollout("1m");
         await until("the pilot waits for the application", RETURN_MS, async () => {
-          const notes = (pilot && (await reportOf(pilot)))?.notes ?? [];
-          return notes.some(({ what, is }) => what === "apps/till" && is === "not confirmed") || null;
+          const problems = (pilot && (await reportOf(pilot)))?.problems ?? [];
+          return (
+            problems.some(
+              ({ id, subject }) => id === "an-app-has-not-confirmed" && subject === "apps/till",
+            ) || null
+          );
         });
         await report({ ok: false, reason: "vat is no number" });
         t.match(await rejected, { code: 1, stderr: /0002: apps\/till failed: vat is no number/ });
@@ -365,6 +370,10 @@ t.test(
       const joinFleet = () =>
         runTrivet(["site", "join", "secrets/0008.site", "--data", directory, "--api", url], { cwd });
       t.match(await joinFleet(), { code: 3, stdout: /cannot connect to the broker: .*ECONNREFUSED/ });
+      t.match(await runTrivet(["status", "--check", "--api", url]), {
+        code: 3,
+        stdout: /#head-office-is-unreachable$/m,
+      });
       const late = await Mosquitto.start({ port: nowhere, users: null });
       t.teardown(() => late.end());
       t.match(await joinFleet(), { code: 0 }, "joining again with the same file retries immediately");
@@ -389,7 +398,7 @@ t.test(
         await until("it says so", RETURN_MS, async () =>
           (await reportOf(site))?.state === "applied" ? true : null,
         );
-        t.match(await reportOf(site), { site: "0009", notes: [] });
+        t.match(await reportOf(site), { site: "0009", problems: { length: 0 } });
         const reported = JSON.parse((await runTrivet(["fleet", "status", "--json"], { cwd: desk })).stdout);
         const online = reported.filter(({ isOnline }: { readonly isOnline: boolean }) => isOnline);
         t.strictSame(online.map((each: { readonly site: string }) => each.site).sort(), ["0002", "0003"]);
@@ -412,7 +421,7 @@ t.test(
       t.teardown(() => full.kill());
       const shown = await until("the site reports its disk and its backups", RETURN_MS, async () => {
         const answer = await trivet("fleet", "status", "0003");
-        return /^problem +the leader cannot accept writes: n1 .*disk.*n1 has no recent backup/ms.test(
+        return /^critical +The leader cannot accept writes: n1 .*disk.*n1 has no recent backup/ms.test(
           answer.stdout,
         )
           ? answer
@@ -533,9 +542,9 @@ async function checkRefusals(
     await client.publishAsync(topics.fleet, payload, { retain: true, qos: 1 });
     await until(`refused: ${why}`, RETURN_MS, async () => {
       const report = await reportOf(await cluster.untilLed());
-      return report?.state === "refused" && why.test(report.notes[0]?.why ?? "") ? true : null;
+      return report?.state === "refused" && why.test(changesIn(report.problems)[0] ?? "") ? true : null;
     });
     t.equal((await reportOf(await cluster.untilLed()))?.seen.fleet, before);
   }
-  await t.rejects(trivet("fleet", "status"), /exit code 3.*0421 +ok +refused/s);
+  await t.rejects(trivet("fleet", "status"), /exit code 3.*0421 +degraded +refused/s);
 }

@@ -192,6 +192,9 @@ t.test(
           stdout: /being rolled back/,
         });
         t.match(site.journal("till", "2").join(), /install.*rollback/);
+        // The undo has withdrawn the release, so its failure is no longer a problem.
+        t.match(await trivet("fleet", "status", "0421", "--json"), { code: 0, stdout: /"problems":\s*\[\]/ });
+        t.strictSame((await (await site.cluster.untilLed()).status()).problems, []);
         const { code, stdout } = await trivet("fleet", "publish", "--json");
         t.equal(code, 0);
         t.match(JSON.parse(stdout).changes, {

@@ -2,12 +2,14 @@ import { generateKeyPairSync } from "node:crypto";
 import { cp, mkdir, readFile, writeFile } from "node:fs/promises";
 import { connectAsync } from "mqtt";
 import t from "tap";
+import { createProblem } from "../../../agent/core/membership/view/problems.ts";
 import { FleetBroker } from "../../../agent/head-office/fleet/fleet-broker.ts";
 import { knownFleet } from "../../../agent/head-office/fleet/fleet-file.ts";
 import { readPublished } from "../../../agent/head-office/fleet/published.ts";
 import { Resender } from "../../../agent/head-office/fleet/resender.ts";
 import { signDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { idOfKey, parseSigningKey } from "../../../agent/services/fleet/signature.ts";
+import { changeProblem } from "../../../agent/services/fleet/site/change-problems.ts";
 import { type FleetReport, hashDocument } from "../../../agent/services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { BASE_VERSION, scriptedFleet } from "../../harness/fleet/scripted-fleet.ts";
@@ -57,19 +59,19 @@ await t.test("the Resender sends a site only what it lacks, and ever more rarely
     const fields = {
       seen: { fleet: version, site: null },
       trusts: [idOfKey(key)],
-      health: "ok",
-      notes: [],
+      problems: [],
       ...more,
     };
     resender.onReport(site, { isOnline, hasAnswered: isOnline, report: fields as FleetReport });
   };
-  const refusal = (digest: string) =>
-    ({ notes: [{ what: "fleet", is: "refused", why: "", digest }] }) as const;
+  const refusal = (digest: string) => ({
+    problems: [{ ...changeProblem("a-document-is-refused", "fleet", ""), digest }],
+  });
   report("current", 10);
   report("ahead", 11);
   report("offline", 9, {}, false);
   report("refusing", 9, refusal(hashDocument(bytes)));
-  report("stuck", 9, { health: "no quorum" });
+  report("stuck", 9, { problems: [createProblem("there-is-no-quorum", "cluster", "")] });
   report("slow", 9);
   report("older", 9);
   report("empty", null);

@@ -21,7 +21,7 @@ t.test("a fleet runs on three NATS servers, and goes on when one is killed", asy
   boxes.push(await desk.startSite("0421"));
   const { stdout } = await desk.try("fleet doctor spare", ...nats.urls.flatMap((url) => ["--node", url]));
   t.match(stdout, /^ok +retained +Each node has/m);
-  t.match(stdout.match(/^problem.*/gm), [/can disconnect any other client/], "as docs/fleet-server.md says");
+  t.match(stdout.match(/^warning.*/gm), [/can disconnect any other client/], "as docs/fleet-server.md says");
   t.match(stdout, /^1 problem,/m);
   await desk.untilTill("0421", /19/);
   t.pass("a site on another server gets the retained document");

@@ -1,6 +1,7 @@
 import { readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import type { Test } from "tap";
+import { ownProblems } from "../../harness/problems.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
@@ -47,8 +48,8 @@ export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
     return isVoter ? true : null;
   });
   t.strictSame([...new Set(untrue)], []);
-  await victim.untilStatus("the cluster is healthy", ({ cluster, node }) => {
-    return cluster.failuresTolerated === 1 && node.conditions.length === 0;
+  await victim.untilStatus("the cluster is healthy", ({ cluster, node, problems }) => {
+    return cluster.failuresTolerated === 1 && ownProblems({ node, problems }).length === 0;
   });
   t.equal((await fetch(`${victim.url}/readyz`)).status, 200);
   t.notMatch(victim.lines.join("\n"), /cannot add members/, "it belongs to the cluster");

@@ -13,6 +13,7 @@ import { BUNDLE } from "../../harness/bundle.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "../../harness/clients/kept-rows.ts";
 import { type Seen, Watcher } from "../../harness/clients/watcher.ts";
 import { freePorts } from "../../harness/free-ports.ts";
+import { ownProblems } from "../../harness/problems.ts";
 import { projectPath } from "../../harness/project.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -159,7 +160,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box is dow
   await checkKept(t, agents, writers);
   t.strictSame(cluster.termsWithSeveralLeaders(), new Map());
   for (const agent of agents) {
-    t.strictSame((await agent.status()).node.conditions, [], `${agent.name} reports no problems`);
+    t.strictSame(ownProblems(await agent.status()), [], `${agent.name} reports no problems`);
     t.strictSame(
       agent.lines.filter((line) => /differs|diverged/.test(line)),
       [],

@@ -5,7 +5,9 @@ import { join } from "node:path";
 import { t } from "tap";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
+import { ownProblems } from "../../harness/problems.ts";
 import { needPrograms } from "../../harness/programs.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
@@ -65,14 +67,19 @@ t.test("wrong clocks", async (t) => {
     async (t) => {
       const leader = await cluster.untilLed();
       await setClock(leader.name, HOUR_S);
-      const status = await leader.untilStatus("another one leads", ({ raft, node }) => {
-        return raft.leader !== null && raft.leader.nodeId !== node.id && node.conditions.length > 0;
+      const status = await leader.untilStatus("another one leads", ({ raft, node, problems }) => {
+        return (
+          raft.leader !== null && raft.leader.nodeId !== node.id && ownProblems({ node, problems }).length > 0
+        );
       });
-      t.match(status.node.conditions, [/^This node's clock is 1 h ahead of most other nodes/]);
-      t.match(status.cluster.health, /^HA: yes/);
+      t.match(ownProblems(status), [/^This node's clock is 1 h ahead of most other nodes/]);
+      t.match(await runTrivet(["status", "--check", "--api", leader.url]), {
+        code: 3,
+        stdout: /^degraded: 3 of 3 voters, tolerates 1 more failure\n.*#a-clock-is-wrong$/ms,
+      });
       t.ok(isNear(await offBy(), 0));
       await setClock(leader.name, 0);
-      await leader.untilStatus("it reports no problems", ({ node }) => node.conditions.length === 0);
+      await leader.untilStatus("it reports no problems", (status) => ownProblems(status).length === 0);
     },
   );
 

@@ -51,8 +51,8 @@ t.test("boxes can leave or be removed from the cluster, and rejoin as new member
   });
   for (const agent of [first, second]) await untilMembers(agent, [first, second]);
   third.start();
-  await third.untilStatus("it knows that it is banned", ({ cluster }) =>
-    /was removed from its cluster/.test(problemsIn(cluster)),
+  await third.untilStatus("it knows that it is banned", ({ problems }) =>
+    /was removed from its cluster/.test(problemsIn(problems)),
   );
   t.equal((await first.status()).members.length, 2);
   await third.kill();

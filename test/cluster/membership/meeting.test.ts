@@ -5,6 +5,7 @@ import { type Test, t } from "tap";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { problemsIn } from "../../harness/problems.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 /** Starts two agents that each found a cluster. `meet` restarts the second one so that it sees the first. */
@@ -68,11 +69,16 @@ t.test("if both have data, they do not merge, and both report it", async (t) => 
   const second = await meet();
   await Promise.all(
     [first, second].map((agent) =>
-      agent.untilStatus("it reports the other cluster", ({ cluster }) =>
-        /is in another cluster with the same name/.test(problemsIn(cluster)),
+      agent.untilStatus("it reports the other cluster", ({ problems }) =>
+        /is in another cluster with the same name/.test(problemsIn(problems)),
       ),
     ),
   );
+  for (const { url } of [first, second])
+    t.match(await runTrivet(["status", "--check", "--api", url]), {
+      code: 3,
+      stdout: /#there-are-two-clusters$/m,
+    });
   await until("it logs the other cluster", DEADLINE_MS, async () =>
     first.lines.some((line) => /Another cluster has the same name/.test(line)) ? true : null,
   );

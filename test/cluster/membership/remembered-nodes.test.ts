@@ -48,13 +48,14 @@ t.test("presence that a site broker retained from before a power cut is ignored"
 
   await t.test("a returning box reports what is lost, and continues alone on request", async (t) => {
     third.start();
-    const { cluster } = await third.untilStatus(
+    const { cluster, problems } = await third.untilStatus(
       "it takes part, and has the others' presence from the broker",
       ({ links, cluster }) =>
         cluster.votersReachable > 0 && links.some((link) => link.url === site.url && link.up),
     );
     t.equal(cluster.votersReachable, 1);
-    t.match(cluster, { health: /^no quorum: 1 of 3 voters/, problems: [{ text: / unreachable/ }] });
+    t.match(cluster.health, /^no quorum: 1 of 3 voters/);
+    t.match(problems, [{ id: "there-is-no-quorum" }, { text: / unreachable/ }]);
     const onceItKnowsWhoIsThere = (path: string) =>
       until(path, WAIT_MS, async () => {
         const answer = await third.administer(path);

@@ -36,7 +36,9 @@ t.test("a node keeps its data if the claimed successor of its cluster does not r
     ...{ clusterId: newSuccessorId(cluster.id ?? "", random), role: "voter" },
     ...{ raft: { term: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
   });
-  await agent.untilStatus("it has seen the claim", ({ cluster }) => problemsIn(cluster).includes("old tale"));
+  await agent.untilStatus("it has seen the claim", ({ problems }) =>
+    problemsIn(problems).includes("old tale"),
+  );
   await delay(SEVERAL_TICKS_MS);
   t.equal((await agent.status()).cluster.id, cluster.id);
   t.strictSame(await agent.rows("SELECT x FROM t"), [[1]]);

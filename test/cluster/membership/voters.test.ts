@@ -57,8 +57,17 @@ t.test("a site keeps three voters until a person decides otherwise", async (t) =
   await t.resolves(untilWritten(c), "the box that was away makes a quorum with the survivor");
 
   d.start();
-  await t.resolves(untilHealth(survivor, /^HA: yes, .* failure$/), "a new box takes the dead one's place");
+  await t.resolves(
+    untilHealth(survivor, /^degraded: 3 of 3 voters, tolerates 1 more failure$/),
+    "a new box takes the dead one's place",
+  );
+  t.match(
+    await check(survivor),
+    { code: 3, stdout: `${leader.name} is unreachable` },
+    "which is a problem until it is removed",
+  );
   t.notMatch(await operate(survivor, "node", "remove", leader.name), /Warning/);
+  await untilHealth(survivor, /^HA: yes, .* failure$/);
   t.match(await operate(d, "node", "leave"), /^Warning: .* continues with one voter/m);
   await untilHealth(survivor, /^HA: no, 1 of 1 voter, .* failure$/);
   t.strictSame(
@@ -95,8 +104,8 @@ t.test("status --check fails for three boxes that tolerate no failure", async (t
   await untilHealth(a, /^HA: no/);
   c.start();
   for (const agent of [a, b, c]) {
-    await agent.untilStatus("it counts three nodes", ({ cluster }) =>
-      /has 3 nodes/.test(problemsIn(cluster)),
+    await agent.untilStatus("it counts three nodes", ({ problems }) =>
+      /has 3 nodes/.test(problemsIn(problems)),
     );
     t.match(await check(agent), { code: 3, stdout: /^degraded: 1 of 1 voter/ });
   }

@@ -136,13 +136,13 @@ t.test("agents whose only brokers are two Mosquittos", async (t) => {
         agents.map((agent) =>
           agent.untilStatus(
             "no leader, no broker",
-            ({ raft, cluster }) =>
+            ({ raft, cluster, problems }) =>
               raft.leader === null &&
-              /^no quorum: 1 of 3 voters.*No broker is connected/.test(describeHealth(cluster)),
+              /^no quorum: 1 of 3 voters.*No broker is connected/.test(describeHealth({ cluster, problems })),
           ),
         ),
       );
-      t.notMatch(statuses.map(({ cluster }) => describeHealth(cluster)).join(), /recover/);
+      t.notMatch(statuses.map(describeHealth).join(), /recover/);
       t.match(
         (await runTrivet(["status", "--api", agents[0]?.url ?? ""])).stdout,
         /^no quorum: .*^- No broker is connected/ms,

@@ -11,8 +11,6 @@ import { untilOneKey } from "../../harness/key-cluster.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
 
-const HEALTHY = /health +ok\n.*boxes +3\n/s;
-
 t.test("a site is repaired from the desk, and a person only plugs in boxes", async (t) => {
   const office = await Office.open(t, "0421");
   const collected = await office.collect(t);
@@ -135,7 +133,10 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
         "the thief's report is ignored",
       );
       fourth = plugIn(await office.prepareBox("0421", "till-2"));
-      await till.during(office.until("fleet status 0421", HEALTHY));
+      // The site's only problem is the value that was sealed for its old key.
+      await till.during(
+        office.until("fleet status 0421", /health +degraded\n.*boxes +3\n(?!.*#(?!a-change-has-failed))/s),
+      );
       t.equal(await untilOneKey([one, spare, fourth], 3), 3, "the key has changed once more");
       t.notOk(thief.connected);
       t.match(await office.try("fleet status 0421"), { stdout: /state +failed.*cannot be decrypted/s });

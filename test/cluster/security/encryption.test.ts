@@ -105,7 +105,7 @@ t.test("a cluster with a key", async (t) => {
     });
     t.teardown(() => stranger.kill());
     stranger.start();
-    const hasMismatch = ({ cluster }: AgentStatus) => problemsIn(cluster).includes("another cluster key");
+    const hasMismatch = ({ problems }: AgentStatus) => problemsIn(problems).includes("another cluster key");
     await leader.untilStatus("it knows of the stranger", hasMismatch);
     const { cluster: own, members } = await stranger.untilStatus("it is alone", hasMismatch);
     t.not(own.id, statuses[0]?.cluster.id);
@@ -115,7 +115,7 @@ t.test("a cluster with a key", async (t) => {
     await stranger.stop();
     await leader.untilStatus(
       "the stranger is gone",
-      ({ cluster }) => !problemsIn(cluster).includes("cluster key"),
+      ({ problems }) => !problemsIn(problems).includes("cluster key"),
     );
   });
 

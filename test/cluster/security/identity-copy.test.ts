@@ -6,7 +6,7 @@ import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { plugIn } from "../../harness/plug-in.ts";
-import { problemsIn } from "../../harness/problems.ts";
+import { ownProblems, problemsIn } from "../../harness/problems.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 
 /** Creates an agent that has only the identity key of `node`, and connects to the other nodes. */
@@ -35,11 +35,10 @@ t.test("an agent with a copy of a node's key does not cut that node off", async 
   const duplicateWarning =
     /Another agent has this node's identity key: \S+ at mqtts:\S+\. Stop the duplicate/;
   for (const agent of [node, copy]) {
-    const { cluster } = await agent.untilStatus(
-      "it reports a duplicate identity",
-      ({ node: { conditions } }) => conditions.some((condition) => duplicateWarning.test(condition)),
+    const { problems } = await agent.untilStatus("it reports a duplicate identity", (status) =>
+      ownProblems(status).some((problem) => duplicateWarning.test(problem)),
     );
-    t.match(problemsIn(cluster), duplicateWarning);
+    t.match(problemsIn(problems), duplicateWarning);
   }
   await leader.untilStatus("the node is still reachable", ({ cluster }) => cluster.votersReachable === 3);
   t.equal((await node.execute(["INSERT INTO t VALUES (1)"])).status, 200, "a write through it succeeds");
@@ -49,7 +48,7 @@ t.test("an agent with a copy of a node's key does not cut that node off", async 
     await agent.untilStatus("it reports no problems", ({ cluster }) =>
       cluster.health.startsWith("HA: yes, 3 of 3"),
     );
-  t.strictSame((await node.status()).node.conditions, []);
+  t.strictSame(ownProblems(await node.status()), []);
   t.equal((await node.execute(["INSERT INTO t VALUES (2)"])).status, 200);
   const membersAfter = (await leader.status()).members.map(({ memberId }) => memberId);
   t.strictSame(membersAfter, membersBefore, "the clone has not replaced any member");
@@ -78,10 +77,7 @@ t.test("an old clone of a whole disk does not evict the original box", async (t)
   t.teardown(() => (copy.isRunning ? copy.kill() : null));
   copy.start();
   for (const agent of [node, copy])
-    await agent.untilStatus(
-      "it reports a duplicate identity",
-      ({ node: { conditions } }) => conditions.length > 0,
-    );
+    await agent.untilStatus("it reports a duplicate identity", (status) => ownProblems(status).length > 0);
   const endMs = performance.now() + 10_000;
   while (performance.now() < endMs)
     t.equal((await node.execute(["INSERT INTO t VALUES (0)"])).status, 200, "a write through it succeeds");

@@ -206,10 +206,11 @@ t.test("an agent without a key runs alone until it is given one, and keeps its d
   const { directory, open } = await boxesOf(t);
   const first = await open("n1", ["--cluster", "shop"]);
   await isIn(first);
-  const { cluster, node } = await first.untilStatus("it has caught up", ({ cluster }) =>
-    cluster.problems.every(({ id }) => id !== "a-node-is-catching-up"),
+  const { cluster, node, problems } = await first.untilStatus("it has caught up", ({ problems }) =>
+    problems.every(({ id }) => id !== "a-node-is-catching-up"),
   );
-  t.match(cluster, { keys: { isProvisional: true }, problems: [{ text: /only a provisional key/ }] });
+  t.match(cluster, { keys: { isProvisional: true } });
+  t.match(problems, [{ severity: "notice", text: /only a provisional key/ }]);
   t.match(node.broker, /^mqtts:\/\/127\.0\.0\.1:/);
   await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (7)"]);
   await t.rejects(operate(first, "token", "create", "--join"), /only a provisional key/);

@@ -97,8 +97,8 @@ t.test("an attacker with all the data of a node that was removed as stolen", asy
     };
     const presence = cipher.encryptPresence({ nodeId: removed.id, ...message });
     await forger.publishAsync(presenceTopic(CLUSTER, removed.id), presence, { qos: 1, retain: true });
-    await first.untilStatus("it is detected as using another key", ({ cluster }) =>
-      problemsIn(cluster).includes("another cluster key"),
+    await first.untilStatus("it is detected as using another key", ({ problems }) =>
+      problemsIn(problems).includes("another cluster key"),
     );
     forger.end(true);
     const after = await statusOf();
@@ -111,8 +111,8 @@ t.test("an attacker with all the data of a node that was removed as stolen", asy
     const thief = new AgentProcess({ name: "thief", directory: loot, http, mqtt: null, args });
     thief.start();
     t.teardown(() => (thief.isRunning ? thief.kill() : null));
-    await thief.untilStatus("it notices that it is being ignored", ({ cluster }) =>
-      problemsIn(cluster).includes("another cluster key"),
+    await thief.untilStatus("it notices that it is being ignored", ({ problems }) =>
+      problemsIn(problems).includes("another cluster key"),
     );
     await until("it has asked for the new key, and asks again", DEADLINE_MS, async () => {
       const requests = records.filter(({ payload }) => payload[0] === UNAUTHENTICATED_REQUEST);

@@ -58,10 +58,10 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
   t.equal(status.cluster.keys.inUse, before);
   t.equal(status.raft.leader, null);
   t.match(
-    problemsIn(status.cluster),
+    problemsIn(status.problems),
     /another cluster key.*needs a join token.*run `trivet token create --join`/s,
   );
-  t.notMatch(problemsIn(status.cluster), /trivet recover/);
+  t.notMatch(problemsIn(status.problems), /trivet recover/);
   t.ok(
     status.links.every(({ up }) => !up),
     "no broker accepts it",
@@ -87,8 +87,8 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
     await again.untilStatus("nobody talks to it", ({ raft }) => raft.leader === null);
     await untilOneKey([first, second], number + 1);
     // The node may still read the announcement of its removal, before the key changes.
-    await again.untilStatus("it knows why", ({ cluster }) =>
-      /This node was removed|another cluster key/.test(problemsIn(cluster)),
+    await again.untilStatus("it knows why", ({ problems }) =>
+      /This node was removed|another cluster key/.test(problemsIn(problems)),
     );
     t.equal((await first.status()).members.length, 2);
     t.match(await second.execute(["INSERT INTO t VALUES (1)"]), { status: 200 });

@@ -5,7 +5,7 @@ import sqlite from "node-sqlite3-wasm";
 import { t } from "tap";
 import { PageSums, pageSum } from "../../../agent/core/store/engine/page-sums.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
-import { problemsIn } from "../../harness/problems.ts";
+import { ownProblems, problemsIn } from "../../harness/problems.ts";
 import { loseLastBatches } from "../../harness/store/lose-batches.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -42,8 +42,10 @@ t.test("damaged data is repaired automatically", async (t) => {
     for (const agent of cluster.agents) {
       // Nodes may first have to rejoin as new members, one at a time.
       await until(`${agent.name}: three voters, no problems`, DEADLINE_MS, async () => {
-        const { cluster, node, members } = (await agent.status().catch(() => null)) ?? {};
-        return cluster?.votersReachable === 3 && members?.length === 3 && node?.conditions.length === 0
+        const status = await agent.status().catch(() => null);
+        return status?.cluster.votersReachable === 3 &&
+          status.members.length === 3 &&
+          ownProblems(status).length === 0
           ? true
           : null;
       });
@@ -174,14 +176,14 @@ t.test("damaged data is repaired automatically", async (t) => {
         await cluster.untilLed();
         await write(behind, 1);
         holder.start();
-        await holder.untilStatus("reports the problem", ({ node }) =>
-          node.conditions.some((condition) =>
-            /committed entries that the leader does not have/.test(condition),
+        await holder.untilStatus("reports the problem", (status) =>
+          ownProblems(status).some((problem) =>
+            /committed entries that the leader does not have/.test(problem),
           ),
         );
-        await behind.untilStatus("the others report it too", ({ cluster }) => {
+        await behind.untilStatus("the others report it too", ({ cluster, problems }) => {
           return (
-            problemsIn(cluster).includes(`${holder.name} has a log that conflicts`) &&
+            problemsIn(problems).includes(`${holder.name} has a log that conflicts`) &&
             cluster.failuresTolerated === 0
           );
         });
@@ -245,7 +247,8 @@ t.test("damaged data is repaired automatically", async (t) => {
     const { pid } = victim;
     await victim.untilStatus(
       "serves as if nothing were wrong",
-      ({ raft, node }) => raft.leader !== null && raft.role === "follower" && node.conditions.length === 0,
+      ({ raft, node, problems }) =>
+        raft.leader !== null && raft.role === "follower" && ownProblems({ node, problems }).length === 0,
     );
     t.match(await victim.query("SELECT count(*) FROM kept"), { status: 503, code: "store-damaged" });
     await untilHealthy();
@@ -326,16 +329,16 @@ t.test("damaged data is repaired automatically", async (t) => {
       const log = await readLog(restored.directory);
       for (const agent of cluster.agents) agent.start();
       for (const victim of victims) {
-        const { cluster: health, node } = await victim.untilStatus("waits for a quorum", ({ node }) =>
-          node.conditions.some((condition) => /enough other nodes confirm/.test(condition)),
+        const waiting = await victim.untilStatus("waits for a quorum", (status) =>
+          ownProblems(status).some((problem) => /enough other nodes confirm/.test(problem)),
         );
-        t.match(health.health, /^damaged: /);
-        t.match(node.conditions.join(), /corrupt.*restore the files and restart/s);
+        t.match(waiting.cluster.health, /^damaged: /);
+        t.match(ownProblems(waiting).join(), /corrupt.*restore the files and restart/s);
         t.match(await victim.query("SELECT 1"), { status: 503, code: "damaged" });
       }
       await leader.untilStatus(
         "sees both, and counts neither",
-        ({ cluster: { problems, votersReachable, failuresTolerated } }) =>
+        ({ problems, cluster: { votersReachable, failuresTolerated } }) =>
           victims.every(({ name }) => problems.some(({ text }) => text === `${name} has corrupt data.`)) &&
           votersReachable === 1 &&
           failuresTolerated === -1,

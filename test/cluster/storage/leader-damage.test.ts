@@ -2,6 +2,7 @@ import { readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { Writer } from "../../harness/clients/writer.ts";
+import { ownProblems } from "../../harness/problems.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
@@ -49,7 +50,8 @@ t.test(
 
     await leader.untilStatus(
       "has a leader and an intact replica",
-      ({ raft, node }) => raft.leader !== null && raft.replicaFault === null && node.conditions.length === 0,
+      ({ raft, node, problems }) =>
+        raft.leader !== null && raft.replicaFault === null && ownProblems({ node, problems }).length === 0,
     );
     t.equal(leader.pid, pid, "in the same process");
     t.ok(leader.lines.some((line) => /node's database is corrupt/.test(line)));

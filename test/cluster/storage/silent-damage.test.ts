@@ -1,5 +1,6 @@
 import { join } from "node:path";
 import { t } from "tap";
+import { ownProblems } from "../../harness/problems.ts";
 import { flipInRow } from "../../harness/store/flip-in-row.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -49,10 +50,10 @@ for (const [what, damaged] of [
     for (const agent of cluster.agents)
       await agent.untilStatus(
         "is repaired",
-        ({ raft, node, cluster }) =>
+        ({ raft, node, cluster, problems }) =>
           raft.leader !== null &&
           raft.replicaDamage === null &&
-          node.conditions.length === 0 &&
+          ownProblems({ node, problems }).length === 0 &&
           cluster.failuresTolerated === 1,
       );
     const after = await Promise.all(cluster.agents.map((agent) => agent.status()));

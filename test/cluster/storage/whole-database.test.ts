@@ -22,10 +22,7 @@ async function requireSame(t: Test, cluster: TestCluster, expected: unknown): Pr
   await cluster.untilEqual();
   for (const agent of cluster.agents) {
     t.strictSame(await agent.rows(SUMS), expected, agent.name);
-    t.match(await agent.status(), {
-      raft: { replicaFault: null, replicaDamage: null },
-      node: { conditions: [] },
-    });
+    t.match(await agent.status(), { raft: { replicaFault: null, replicaDamage: null } });
   }
 }
 

@@ -83,6 +83,7 @@ export async function start(
     ...(options.whole ?? noDatabase),
     control: noControl,
     status: options.status ?? sampleStatus,
+    fullStatus: options.status ?? sampleStatus,
     score: sampleScore,
     limits: LIMITS,
     logger: createLineLogger({ level: () => "info", journal: false, write: (line) => log.push(line) }),

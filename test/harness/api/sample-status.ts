@@ -4,6 +4,7 @@ import type { AgentStatus } from "../../../agent/core/membership/view/agent-stat
 export function sampleStatus(): AgentStatus {
   return {
     version: "0.1.0",
+    problems: [],
     node: {
       id: "a1",
       name: "shop-1",
@@ -13,13 +14,11 @@ export function sampleStatus(): AgentStatus {
       https: null,
       etcd: null,
       broker: null,
-      conditions: [],
     },
     cluster: {
       name: "trivet",
       id: "c1",
       health: "HA: yes, 3 of 3 voters, tolerates 1 more failure",
-      problems: [],
       voters: 3,
       votersReachable: 3,
       failuresTolerated: 1,

@@ -14,9 +14,9 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import type { Test } from "tap";
 import type { StatusResponse } from "../../../agent/cli/format-status.ts";
-import { describeNote } from "../../../agent/services/fleet/site/fleet-note.ts";
 import type { AgentProcess } from "../agent-process.ts";
 import { newKeyFile } from "../key-cluster.ts";
+import { changesIn } from "../problems.ts";
 import { startTrivet } from "../run-trivet.ts";
 import { TestCluster } from "../test-cluster.ts";
 import { DEADLINE_MS, until } from "../until.ts";
@@ -116,17 +116,18 @@ export class LocalSite {
     return join(this.#directory, `${name}.${who}`);
   }
 
-  /** Waits until a summary of the first running agent's status matches. It has one line each for the state, the software and the notes. */
+  /** Waits until a summary of the first running agent's status matches. It has one line each for the state, the software and each problem of a change. */
   async untilShown(...patterns: readonly RegExp[]): Promise<string> {
     let summary = "";
     return until(patterns.join(), WAIT_MS, async () => {
       const agent = this.cluster.agents.find(({ isRunning }) => isRunning);
-      const { fleet, update }: Partial<StatusResponse> = (await agent?.status().catch(() => null)) ?? {};
+      const { fleet, update, problems }: Partial<StatusResponse> =
+        (await agent?.status().catch(() => null)) ?? {};
       const software = Object.entries(update?.software ?? {}).map((each) => `installed ${each.join(" ")}`);
       summary = [
         `${fleet?.state} ${fleet?.seen.fleet}`,
         ...software,
-        ...((fleet ?? update)?.notes ?? []).map(describeNote),
+        ...changesIn(fleet?.problems ?? problems),
       ].join("\n");
       return patterns.every((pattern) => pattern.test(summary)) ? summary : null;
     }).catch((error: Error) => Promise.reject(new Error(`${error.message}\n${summary}`)));

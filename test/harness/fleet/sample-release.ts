@@ -14,4 +14,4 @@ export const MANIFEST: Manifest = { ...DESCRIPTION, files: [] };
 export const BY_ROOT: InstallRequest = { id: "1", sha256: "2".repeat(64), isUnattended: false };
 
 /** Stands in for the update service in tests of the fleet alone. */
-export const NO_UPDATES = { follow: async () => undefined, status: () => null };
+export const NO_UPDATES = { follow: async () => undefined, status: () => null, problems: () => [] };

@@ -69,7 +69,6 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
         nodes: 3,
         agent: "0.1.0",
         software: {},
-        notes: [],
         trusts: [idOfKey(operator.publicKey)],
         ...overrides,
       },

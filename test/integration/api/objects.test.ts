@@ -24,6 +24,7 @@ const server = await startApiServer({
   sql,
   objects,
   status: sampleStatus,
+  fullStatus: sampleStatus,
   score: sampleScore,
   limits: {
     bodyBytesMax: 4 * 1024 * 1024,

@@ -51,7 +51,6 @@ t.test("a route is open only to clients with the required role", async (t) => {
     appDirectory: null,
     siteFile: null,
     names: () => new Map(),
-    serviceProblems: () => [],
     clock,
     random,
     logger,

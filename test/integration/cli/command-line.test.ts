@@ -7,6 +7,8 @@ import { text } from "node:stream/consumers";
 import { setTimeout as delay } from "node:timers/promises";
 import t, { type Test } from "tap";
 import { startApiServer } from "../../../agent/core/api/start-api-server.ts";
+import type { ProblemId } from "../../../agent/core/membership/view/problem-kinds.ts";
+import { createProblem } from "../../../agent/core/membership/view/problems.ts";
 import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
@@ -34,6 +36,7 @@ async function startApi(t: Test, sql?: SqlService): Promise<string> {
     ...noDatabase,
     control: noControl,
     status: sampleStatus,
+    fullStatus: sampleStatus,
     score: sampleScore,
     limits: {
       bodyBytesMax: 1e6,
@@ -222,12 +225,12 @@ t.test("trivet status --check and --wait report the cluster's health to a script
   const outputFor = async (
     health: string,
     failuresTolerated: number,
+    ids: readonly ProblemId[],
     leader = raft.leader,
   ): Promise<string> => {
-    const unready = { leader: health.startsWith("no ") ? health : null, store: null };
     const status = {
       ...rest,
-      unready,
+      problems: ids.map((id) => createProblem(id, "cluster", "Something is wrong.")),
       raft: { ...raft, leader },
       cluster: { ...cluster, health, failuresTolerated },
     };
@@ -236,14 +239,24 @@ t.test("trivet status --check and --wait report the cluster's health to a script
     t.teardown(() => server.close());
     return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
   };
-  const lone = await outputFor("HA: no, 1 of 1 voter, tolerates no failure", 0);
-  const lame = await outputFor("degraded: 2 of 3 voters, tolerates no failure", 0);
-  const dead = await outputFor("no quorum: 1 of 3 voters", -1, null);
+  const lone = await outputFor("HA: no, 1 of 1 voter, tolerates no failure", 0, []);
+  const lame = await outputFor("degraded: 2 of 3 voters, tolerates no failure", 0, ["a-node-is-unreachable"]);
+  const dead = await outputFor(
+    "no quorum: 1 of 3 voters",
+    -1,
+    ["a-node-is-unreachable", "there-is-no-quorum"],
+    null,
+  );
   for (const [api, code] of [
     [lone, 0],
     [lame, 3],
     [dead, 4],
-    [await outputFor("no writes: 3 of 3 voters, the leader is low on disk space", 1), 4],
+    [
+      await outputFor("no writes: 3 of 3 voters, the leader is low on disk space", 1, [
+        "the-cluster-accepts-no-writes",
+      ]),
+      4,
+    ],
   ] as const) {
     t.equal((await runTrivet(["status", "--check", "--api", api])).code, code);
     t.equal((await runTrivet(["status", "--api", api])).code, 0);

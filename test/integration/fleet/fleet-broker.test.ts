@@ -17,7 +17,6 @@ const accessTo = (broker: string) => ({ broker, authorities: null, certificate: 
 const GOOD = {
   state: "applied",
   seen: { fleet: 1, site: null },
-  notes: [],
   health: "ok",
   problems: [],
   trusts: [],
@@ -61,11 +60,11 @@ t.test(
     const key = String(publicKey.export({ type: "spki", format: "pem" }));
     const published: readonly object[] = [
       { state: "applied" },
-      { ...GOOD, notes: [null] },
+      { ...GOOD, problems: [null] },
       // These values cannot be converted to strings, so showing them would throw.
       { ...GOOD, agent: { toString: 0 } },
       { ...GOOD, seen: { fleet: { toString: 0 } } },
-      { ...GOOD, notes: [{ what: "fleet", is: "failed", why: { toString: 0 } }] },
+      { ...GOOD, problems: [{ id: "a-change-has-failed", subject: "fleet", text: { toString: 0 } }] },
       GOOD,
     ];
     const sites = Object.fromEntries(published.map((_, nth) => [String(nth), { key }]));

@@ -96,7 +96,7 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
   await site.join(JSON.stringify(enrolment));
   const reconcile = (leader: string | null): void =>
     site.reconcile({
-      ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "", health: "ok", problems: [], boxes: [] },
+      ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "", problems: [], boxes: [] },
       statuses: new Map([["n1", site.nodeStatus]]),
     });
   await until("it belongs to the fleet", DEADLINE_MS, async () => {
@@ -128,7 +128,7 @@ t.test("a site in its fleet", async (t) => {
     await publish(client, { version: 2 });
     await until("version 2 is being processed", DEADLINE_MS, async () =>
       versionOf() === 2 ||
-      site.nodeStatus?.notes.some(({ why }) => /2 is not newer than the site's version 3/.test(why))
+      site.nodeStatus?.problems.some(({ text }) => /2 is not newer than the site's version 3/.test(text))
         ? true
         : null,
     );
@@ -137,7 +137,9 @@ t.test("a site in its fleet", async (t) => {
     t.equal(site.report?.state, "applying", "a refusal does not hide that");
     finish(["backup-dir"]);
     await until("it reports what is pending", DEADLINE_MS, async () =>
-      site.nodeStatus?.notes.some(({ what, is }) => what === "settings/backup-dir" && is === "waiting")
+      site.nodeStatus?.problems.some(
+        ({ id, subject }) => id === "a-change-is-incomplete" && subject === "settings/backup-dir",
+      )
         ? true
         : null,
     );
@@ -244,7 +246,9 @@ t.test("a site in its fleet", async (t) => {
 
     await publish(client, { version: 1, broker: { url, authorities: next.certificate } });
     await untilSite("it reports that these would lock it out", () =>
-      site.nodeStatus?.notes.some(({ what, why }) => /broker/.test(what) && /certificate/.test(why)),
+      site.nodeStatus?.problems.some(
+        ({ subject, text }) => /broker/.test(subject) && /certificate/.test(text),
+      ),
     );
     t.equal(enrolment().authorities, old.certificate);
 
@@ -268,7 +272,7 @@ t.test("a site in its fleet", async (t) => {
       await publish(client, { version: 1, broker: { url: `mqtt://127.0.0.1:${nowhere}` } });
       await until("the wrong one is tried", DEADLINE_MS, async () => {
         reconcile("n1");
-        return site.report?.notes.some(({ is }) => is === "unreachable") || null;
+        return site.report?.problems.some(({ id }) => id === "head-office-is-unreachable") || null;
       });
       t.equal(site.report?.state, "incomplete", "the old broker is still needed");
       const right = { version: 2, broker: { url: other.url } };

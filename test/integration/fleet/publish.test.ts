@@ -5,6 +5,7 @@ import t from "tap";
 import { type FleetDocument, signDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { parseSigningKey } from "../../../agent/services/fleet/signature.ts";
 import { admit, parseStoredFleet } from "../../../agent/services/fleet/site/admission.ts";
+import { changeProblem } from "../../../agent/services/fleet/site/change-problems.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { BASE_VERSION, scriptedFleet } from "../../harness/fleet/scripted-fleet.ts";
 import { freePorts } from "../../harness/free-ports.ts";
@@ -235,12 +236,15 @@ t.test("publish takes the sites' reports into account", async (t) => {
   });
 
   void t.test("it does not exit with 0 if a site refuses the document", async (t) => {
-    const notes = [{ what: "fleet", is: "refused", why: "too many apps" }] as const;
-    const refusal = { state: "refused", seen: { fleet: BASE_VERSION, site: null }, notes } as const;
+    const problems = [changeProblem("a-document-is-refused", "fleet", "too many apps")];
+    const refusal = { state: "refused", seen: { fleet: BASE_VERSION, site: null }, problems } as const;
     const { run } = await scriptedFleet(t, mosquitto.url, 1, (_, { version }) =>
       version > BASE_VERSION ? refusal : {},
     );
-    t.match(await run(...PUBLISH), { code: 3, stdout: /1 failed \(0001\)\n {2}0001: too many apps/ });
+    t.match(await run(...PUBLISH), {
+      code: 3,
+      stdout: /1 failed \(0001\)\n {2}0001: fleet refused: too many apps/,
+    });
   });
 
   void t.test("one of two concurrent changes to the same version is rejected", async (t) => {

@@ -4,9 +4,11 @@ import { once } from "node:events";
 import { readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
+import { createProblem, type Problem } from "../../../agent/core/membership/view/problems.ts";
 import { prepareRollout } from "../../../agent/head-office/fleet/rollout.ts";
 import { desiredState } from "../../../agent/services/fleet/document/desired-state.ts";
 import { type FleetDocument, openDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
+import { changeProblem } from "../../../agent/services/fleet/site/change-problems.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
 import { BASE_VERSION, type Script, scriptedFleet } from "../../harness/fleet/scripted-fleet.ts";
 import { freePorts } from "../../harness/free-ports.ts";
@@ -18,8 +20,9 @@ const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const ROLLOUT = ["rollout", "run", "fleet.yaml.rollout"];
 const PILOT = ["--pilots", "0001", "--steps", "100"];
 const BEHIND = { seen: { fleet: BASE_VERSION, site: null } };
-const REFUSAL = { what: "fleet", is: "refused", why: "it has a sealed value for another site" } as const;
-const REFUSED = { ...BEHIND, state: "refused", notes: [REFUSAL] } as const;
+const REFUSAL = changeProblem("a-document-is-refused", "fleet", "it has a sealed value for another site");
+const UNREACHABLE = createProblem("a-node-is-unreachable", "n3", "n3 is unreachable");
+const REFUSED = { ...BEHIND, state: "refused", problems: [REFUSAL] } as const;
 
 const isBase = ({ version }: FleetDocument): boolean => version === BASE_VERSION;
 /** True for a step of the rollout, false for the document before it and for the undo. */
@@ -52,7 +55,8 @@ t.test("trivet rollout run", async (t) => {
       site !== "0001" && isLastStep(document) ? REFUSED : {},
     );
     const versions = await prepare(...PILOT);
-    const stderr = /all sites: 1 good, 4 failed \(0002, 0003, 0004, 0005\)\n {2}0002: it has a sealed value/;
+    const stderr =
+      /all sites: 1 good, 4 failed \(0002, 0003, 0004, 0005\)\n {2}0002: fleet refused: it has a sealed value/;
     t.match(await run(...ROLLOUT, "--soak", "0s"), {
       code: 1,
       stderr,
@@ -62,13 +66,15 @@ t.test("trivet rollout run", async (t) => {
   });
 
   void t.test("waits for sites whose software waits for its window, even after the deadline", async (t) => {
-    const notes = [{ what: "software/till", is: "pending", why: "waiting for the update window" }] as const;
+    const problems = [
+      changeProblem("an-update-is-pending", "software/till", "waiting for the update window"),
+    ];
     let [polls, isOpen] = [0, false];
     const { run, prepare, documents } = await startWithTill(t, 10, (site, document) => {
       if (site === "0001" && JSON.stringify(document).includes("share")) polls++;
       return site === "0001" || isBase(document) || (isOpen && site !== "0010")
         ? { software: { till: "2" } }
-        : { state: "waiting", notes };
+        : { state: "waiting", problems };
     });
     const [, second] = await prepare("--pilots", "0001", "--steps", "90");
     const rollout = run(...ROLLOUT, "--soak", "0s", "--deadline", "2s");
@@ -92,10 +98,10 @@ t.test("trivet rollout run", async (t) => {
   });
 
   void t.test("does not count the failure of other software", async (t) => {
-    const notes = [{ what: "software/menu", is: "failed", why: "long ago" }] as const;
+    const problems = [changeProblem("a-change-has-failed", "software/menu", "long ago")];
     const { run, prepare } = await startWithTill(t, 1, () => ({
       state: "failed",
-      notes,
+      problems,
       software: { till: "2" },
     }));
     await prepare(...PILOT);
@@ -111,7 +117,7 @@ t.test("trivet rollout run", async (t) => {
 
   void t.test("does not count the refusal of an earlier document", async (t) => {
     let answers = 0;
-    const earlier = { ...REFUSED, notes: [{ ...REFUSAL, digest: "0123456789abcdef" }] };
+    const earlier = { ...REFUSED, problems: [{ ...REFUSAL, digest: "0123456789abcdef" }] };
     const { run, prepare } = await start(t, 1, (_, document) =>
       isStep(document) && answers++ === 0 ? earlier : {},
     );
@@ -125,12 +131,12 @@ t.test("trivet rollout run", async (t) => {
 
   void t.test("does not count junk on a site's own topic", async (t) => {
     let answers = 0;
-    const tooLarge = { what: "document", is: "refused", why: "It is larger than 65536 bytes." } as const;
-    const junk = { ...REFUSAL, what: "site", digest: "0123456789abcdef" };
+    const tooLarge = changeProblem("a-document-is-refused", "document", "It is larger than 65536 bytes.");
+    const junk = { ...REFUSAL, subject: "site", digest: "0123456789abcdef" };
     const { run, prepare } = await start(t, 1, (_, document) =>
       isStep(document) && answers++ === 0
-        ? { ...REFUSED, notes: [tooLarge] }
-        : { state: "refused", notes: [junk] },
+        ? { ...REFUSED, problems: [tooLarge] }
+        : { state: "refused", problems: [junk] },
     );
     await prepare("--steps", "100");
     t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "10s"), {
@@ -139,18 +145,25 @@ t.test("trivet rollout run", async (t) => {
     });
   });
 
-  for (const [is, state, code, stdout] of [
+  for (const [is, id, state, code, stdout] of [
     [
       "partly ignored",
+      "a-document-is-partly-ignored",
       "incomplete",
       3,
       /not all sites are updated: 1 good, 1 incomplete \(0002\)\n {2}0002: x partly ignored/,
     ],
-    ["overridden", "applied", 0, /^All sites are updated, but local settings override .* at 0002\b.*\n$/],
+    [
+      "overridden",
+      "a-box-overrides-the-fleet",
+      "applied",
+      0,
+      /^All sites are updated, but local settings override .* at 0002\b.*\n$/,
+    ],
   ] as const)
     void t.test(`names a site at which a setting is ${is}`, async (t) => {
       const { run, prepare } = await start(t, 2, (site) =>
-        site === "0002" ? { state, notes: [{ what: "x", is, why: "y" }] } : {},
+        site === "0002" ? { state, problems: [changeProblem(id, "x", "y")] } : {},
       );
       await prepare("--steps", "100");
       t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "10s"), { code, stdout });
@@ -219,7 +232,9 @@ t.test("trivet rollout run", async (t) => {
   });
 
   void t.test("is undone if the step leaves the pilot without writes", async (t) => {
-    const broken = { health: "no writes", problems: ["there is no leader"] } as const;
+    const broken = {
+      problems: [createProblem("the-cluster-accepts-no-writes", "cluster", "there is no leader")],
+    } as const;
     const { run, prepare } = await start(t, 2, (_, document) => (isStep(document) ? broken : {}));
     await prepare(...PILOT);
     const stderr = /0001: still applying after 1 s: there is no leader/;
@@ -227,7 +242,7 @@ t.test("trivet rollout run", async (t) => {
   });
 
   void t.test("is undone if the step costs the pilot a box, but not if that was gone before", async (t) => {
-    const degraded = { health: "degraded", problems: ["n3 is unreachable"] } as const;
+    const degraded = { problems: [UNREACHABLE] } as const;
     const { run, prepare } = await start(t, 3, (site, document) =>
       site === "0002" || isStep(document) ? degraded : {},
     );
@@ -237,8 +252,11 @@ t.test("trivet rollout run", async (t) => {
   });
 
   const UNSENT = "head office is more than ten minutes behind";
-  const backlog = (unsentSince: number, ...others: readonly string[]) =>
-    ({ health: "degraded", problems: [...others, UNSENT], unsentSince }) as const;
+  const backlog = (unsentSince: number, ...others: readonly Problem[]) =>
+    ({
+      problems: [...others, createProblem("head-office-is-behind", "head office", UNSENT)],
+      unsentSince,
+    }) as const;
 
   void t.test("goes on if a site begins to report a backlog that is older than the step", async (t) => {
     const { run, prepare } = await start(t, 2, (_, document) =>
@@ -261,7 +279,7 @@ t.test("trivet rollout run", async (t) => {
     "is undone if the step costs the pilot a box, also in a fleet without a collector",
     async (t) => {
       const { run, prepare } = await start(t, 2, (_, document) =>
-        isStep(document) ? backlog(BASE_VERSION, "n3 is unreachable") : backlog(BASE_VERSION),
+        isStep(document) ? backlog(BASE_VERSION, UNREACHABLE) : backlog(BASE_VERSION),
       );
       await prepare(...PILOT);
       const stderr = "0001: still applying after 1 s: n3 is unreachable";
@@ -380,12 +398,15 @@ t.test("trivet rollout run", async (t) => {
     t.strictSame(versionsOf(documents), [first, undo]);
   });
 
-  for (const is of ["pending", "updating"] as const)
+  for (const [is, id] of [
+    ["pending", "an-update-is-pending"],
+    ["updating", "an-update-is-running"],
+  ] as const)
     void t.test(`undo outlasts a report that still calls the undone update ${is}`, async (t) => {
       const versions: number[] = [];
-      const stale = [{ what: "software/till", is, why: "not installed yet" }];
+      const stale = [changeProblem(id, "software/till", "not installed yet")];
       const { run, prepare } = await start(t, 1, (_, document) =>
-        document.version === versions.at(-1) ? { notes: stale.splice(0) } : {},
+        document.version === versions.at(-1) ? { problems: stale.splice(0) } : {},
       );
       versions.push(...(await prepare("--steps", "1,100")));
       t.match(await run(...ROLLOUT, "--soak", "0s"), { code: 0, stderr: /^1 %: no site is in this step$/m });
@@ -411,13 +432,20 @@ t.test("trivet fleet status", async (t) => {
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
   const reports: Readonly<Record<string, ReturnType<Script>>> = {
-    "0002": { health: "degraded", problems: ["n3 is unreachable", "n1 has no recent backup"] },
+    "0002": { problems: [UNREACHABLE, createProblem("a-backup-fails", "n1", "n1 has no recent backup")] },
     "0003": null,
     "0005": REFUSED,
-    "0006": { health: "no writes", problems: ["the leader cannot accept writes"] },
-    "0007": { health: "no quorum", problems: ["1 of 3 voters are reachable"] },
+    "0006": {
+      problems: [
+        createProblem("the-cluster-accepts-no-writes", "cluster", "the leader cannot accept writes"),
+      ],
+    },
+    "0007": { problems: [createProblem("there-is-no-quorum", "cluster", "1 of 3 voters are reachable")] },
     "0008": { seen: { fleet: 7, site: null } },
-    "0009": { state: "incomplete", notes: [{ what: "next broker", is: "unreachable", why: "no route" }] },
+    "0009": {
+      state: "incomplete",
+      problems: [changeProblem("head-office-is-unreachable", "next broker", "no route")],
+    },
     "0010": { trusts: ["the key of a thief"] },
   };
   const gone = new Set<string>();
@@ -432,23 +460,23 @@ t.test("trivet fleet status", async (t) => {
     .split("\n")
     .map((line) => line.replace(/ {2,}/g, " | "));
   t.strictSame(lines.slice(2), [
-    "0007 | no quorum | applied | 1000 | - | 3 | 0.1.0 | - | 2026-12-24T08:14:20Z | 1 of 3 voters are reachable",
+    "0007 | no quorum | applied | 1000 | - | 3 | 0.1.0 | - | 2026-12-24T08:14:20Z | 1 of 3 voters are reachable (and 1 more)",
     "0006 | no writes | applied | 1000 | - | 3 | 0.1.0 | - | now | the leader cannot accept writes",
-    '0010 | ok | hijacked | 1000 | - | 3 | 0.1.0 | - | now | the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md',
-    "0005 | ok | refused | 1000 | - | 3 | 0.1.0 | - | now | fleet refused: it has a sealed value for another site",
-    "0004 | no uplink | applied | 1000 | - | 3 | 0.1.0 | - | 2026-12-24T08:14:20Z | the site is not responding: check its network and power",
-    "0003 | never seen | unknown | - | - | - | - | - | - | the broker has no report from this site",
+    "0010 | degraded | hijacked | 1000 | - | 3 | 0.1.0 | - | now | The site trusts a signing key that is not in fleet.json.",
+    "0005 | degraded | refused | 1000 | - | 3 | 0.1.0 | - | now | fleet refused: it has a sealed value for another site",
+    "0004 | no uplink | applied | 1000 | - | 3 | 0.1.0 | - | 2026-12-24T08:14:20Z | The site is not responding.",
+    "0003 | never seen | unknown | - | - | - | - | - | - | The broker has no report from this site.",
+    "0008 | degraded | behind | 7 | - | 3 | 0.1.0 | - | now | The site does not have the published documents.",
+    "0009 | degraded | incomplete | 1000 | - | 3 | 0.1.0 | - | now | next broker unreachable: no route",
     "0002 | degraded | applied | 1000 | - | 3 | 0.1.0 | - | now | n3 is unreachable (and 1 more)",
-    "0008 | ok | behind | 7 | - | 3 | 0.1.0 | - | now",
-    "0009 | ok | incomplete | 1000 | - | 3 | 0.1.0 | - | now | next broker unreachable: no route",
     "0001 | ok | applied | 1000 | - | 3 | 0.1.0 | - | now",
     "",
-    "10 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 1 degraded, 5 ok. Version 1000: 1 hijacked, 1 refused, 1 behind, 1 incomplete, 1 unknown, 5 applied.",
+    "10 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 5 degraded, 1 ok. Version 1000: 1 hijacked, 1 refused, 1 behind, 1 incomplete, 1 unknown, 5 applied.",
   ]);
   t.match(await run("fleet", "status", "0001"), { code: 0, stdout: /^health +ok$/m });
   t.match(await run("fleet", "status", "0002"), {
     code: 3,
-    stdout: /^problem +n3 .*\nproblem +n1 has no recent backup$/m,
+    stdout: /^warning +n3 .*\n.*\n.*#a-node-is-unreachable\nwarning +n1 has no recent backup$/m,
   });
   t.match(await run("fleet", "status", "0009", "--behind"), { code: 3, stdout: /^state +incomplete$/m });
   t.match(await run("fleet", "status", "009"), { code: 2, stderr: /has no site 009/ });

@@ -1,12 +1,13 @@
-import type { NamedFinding } from "../../../agent/cli/doctor/checks.ts";
 import { ADDON_NAMES } from "../../../agent/core/config/settings.ts";
 import { HISTORIES, type RecoveryPlan } from "../../../agent/core/membership/lifecycle/recovery.ts";
+import { SEVERITIES } from "../../../agent/core/membership/view/problem-kinds.ts";
 import { HARDWARE_PARTS } from "../../../agent/core/placement/measure/hardware.ts";
 import { DEFAULT_SHARE, type RecordedAccess, ROLES } from "../../../agent/core/security/access-tokens.ts";
 import type { SettingShown } from "../../../agent/core/startup/live-settings.ts";
 import type { RunningAgent } from "../../../agent/services/maintenance.ts";
 import { LONG_TIMEOUT } from "./data-operations.ts";
 import { json, type Operation, PRETTY } from "./operation.ts";
+import { PROBLEM_FIELDS } from "./report-schema.ts";
 import {
   alwaysTrue,
   boolean,
@@ -24,7 +25,7 @@ import {
   text,
   texts,
 } from "./schema.ts";
-import { FLEET, NODE_NAME, OVERVIEW, PROBLEM_ID, RQLITE_NODE, SCORE, STATUS } from "./status-schemas.ts";
+import { FLEET, NODE_NAME, OVERVIEW, REMEDY, RQLITE_NODE, SCORE, STATUS } from "./status-schemas.ts";
 
 const CHECKS = {
   "text/plain": text(
@@ -149,18 +150,21 @@ export const MAINTENANCE_OPERATIONS: readonly Operation[] = [
     description: "Runs `trivet doctor` on this box. That may take up to 40 seconds.",
     response: json(
       shape("", {
-        problems: integer("The number of findings that are problems."),
-        findings: list(
-          "What the checks have found.",
-          object<NamedFinding & { readonly see?: string }>("", {
+        problems: integer("The number of problems that need attention."),
+        results: list(
+          "What the checks have found. The optional fields are present for a problem.",
+          shape("", {
             check: text("The name of the check."),
-            result: oneOf("`skipped` means that the check could not run, or does not apply.", [
-              "ok",
-              "problem",
-              "skipped",
-            ]),
-            text: text("A message for a person. For a problem, it includes the remedy."),
-            id: optional(PROBLEM_ID),
+            result: oneOf(
+              "A problem's severity. `skipped` means that the check could not run, or does not apply.",
+              ["ok", "skipped", ...SEVERITIES],
+            ),
+            text: text("A message for a person."),
+            id: optional(PROBLEM_FIELDS.id),
+            severity: optional(PROBLEM_FIELDS.severity),
+            subject: optional(PROBLEM_FIELDS.subject),
+            remedy: optional(REMEDY),
+            digest: PROBLEM_FIELDS.digest,
             see: optional(text("Where the problem's entry is in the documentation on that box.")),
           }),
         ),

@@ -1,5 +1,6 @@
-import type { FleetNote } from "../../../agent/services/fleet/site/fleet-note.ts";
+import { PROBLEM_IDS, SEVERITIES } from "../../../agent/core/membership/view/problem-kinds.ts";
 import type { BoxReport, FleetReport } from "../../../agent/services/fleet/site/fleet-report.ts";
+import type { ReportedProblem } from "../../../agent/services/fleet/site/reported-problems.ts";
 import {
   boolean,
   type Fields,
@@ -29,40 +30,36 @@ export const STATES = {
 export const HEALTHS = {
   "no quorum": "Most of the site's voters are unreachable.",
   "no writes": "The site has a quorum, but has no leader, or its leader rejects writes.",
-  degraded: "The site accepts writes, but has at least one of the `problems`.",
-  ok: "The site has no known problem.",
+  degraded: "The site accepts writes, but one of its `problems` is a warning.",
+  ok: "The site has no problems, or only notices.",
 } satisfies Record<FleetReport["health"], string>;
-
-export const NOTE_KINDS = {
-  refused: "The site has rejected a document.",
-  failed: "A setting or an update could not be applied, or a program reports a fault.",
-  waiting: "A setting needs a restart, or the site has not switched to its new broker yet.",
-  "partly ignored": "The agent does not recognize part of a document.",
-  unreachable: "A box cannot connect to the broker.",
-  revoked: "The site still uses a document that is signed with a revoked key.",
-  overridden: "A box's own configuration takes precedence over the document.",
-  "not confirmed": "A program has not reported its health since its configuration changed.",
-  pending: "An update waits for the update window, for another box to finish, or for a missing box.",
-  updating: "An update is running.",
-  "rolled back": "An update failed earlier, and the documents no longer ask for it.",
-  expired: "The update channel has expired.",
-} satisfies Record<FleetNote["is"], string>;
 
 const keysOf = <Key extends string>(table: Record<Key, string>): Key[] => Object.keys(table) as Key[];
 
-export const NOTE = object<FleetNote>("", {
-  what: text(
-    "The subject of the note, such as `fleet` or `site` for a document, `broker`, `settings/NAME`, `apps/NAME` or `software/NAME`.",
+const PROBLEM_ID = named(
+  "ProblemId",
+  oneOf(
+    "A kind of problem. It is also the anchor of the problem's entry in [Troubleshooting](../troubleshooting.md).",
+    PROBLEM_IDS,
   ),
-  node: optional(text("The name of the box, if the note concerns only one box.")),
-  is: oneOf("What has happened to the subject.", keysOf(NOTE_KINDS)),
-  why: text("The reason, as a message for a person."),
+);
+
+export const PROBLEM_FIELDS: Fields<ReportedProblem> = {
+  id: PROBLEM_ID,
+  severity: oneOf(
+    "A `critical` problem stops writes. A `warning` needs a person if it lasts. A `notice` can wait.",
+    SEVERITIES,
+  ),
+  subject: text(
+    "What has the problem: a box's name, or a part of the site such as `cluster`, `fleet`, `apps/NAME` or `software/NAME`.",
+  ),
+  text: text("What is wrong, as a message for a person."),
   digest: optional(
     text(
-      "For `refused`, a hash of the rejected document. For `failed`, the `etag` of the documents that failed.",
+      "For a refused document, its hash. For a change that has failed, the `etag` of the documents that asked for it.",
     ),
   ),
-});
+};
 
 export const REPORT_FIELDS: Fields<FleetReport> = {
   site: text("The site's id."),
@@ -80,8 +77,11 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
     "The time of the newest list of revoked grants that all running boxes have, in milliseconds since 1970. It is 0 if they have none.",
   ),
   clusterKey: text("The id of the site's cluster key. The id does not reveal the key."),
-  health: oneOf("The health of the site's cluster, whatever its documents say.", keysOf(HEALTHS)),
-  problems: texts("The reasons why `health` is not `ok`, worst first. The list has at most 10 entries."),
+  health: oneOf("The worst severity among `problems`, as a word.", keysOf(HEALTHS)),
+  problems: list(
+    "The site's problems, worst first, without their remedies. The list has at most 30 entries.",
+    object<ReportedProblem>("", PROBLEM_FIELDS),
+  ),
   nodes: integer("The number of reachable boxes."),
   boxes: list(
     "The site's boxes, including unreachable ones, sorted by name. The list has at most 20 entries.",
@@ -100,7 +100,9 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
     "The installed version of each artifact, by the artifact's name. While the boxes differ, a value lists all their versions, as in `0.3, 0.4`.",
     text(),
   ),
-  failed: integer("The number of `failed` notes, for monitoring tools that handle only numbers."),
+  failed: integer(
+    "The number of failed changes and unhealthy apps, for monitoring tools that handle only numbers.",
+  ),
   backupAt: optional(
     integer("The time of the newest scheduled backup, in seconds since 1970. Absent if there is none."),
   ),
@@ -110,7 +112,6 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
     ),
   ),
   lost: optional(integer("The number of messages that never reached head office. Absent if there are none.")),
-  notes: list("The details behind `state`, and other things that the operator should know.", NOTE),
 };
 
 /** The payload of a site's `status` topic. */

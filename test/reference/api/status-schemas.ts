@@ -8,7 +8,7 @@ import {
 } from "../../../agent/core/membership/view/agent-status.ts";
 import type { JournalEvent } from "../../../agent/core/membership/view/journal.ts";
 import type { NodeSummary } from "../../../agent/core/membership/view/node-summaries.ts";
-import { PROBLEM_IDS, type Problem } from "../../../agent/core/membership/view/problems.ts";
+import type { Problem } from "../../../agent/core/membership/view/problems.ts";
 import type { DevicesReport } from "../../../agent/services/devices/device-broker.ts";
 import type { FailoverReport } from "../../../agent/services/failover/failover.ts";
 import type { FleetStatus } from "../../../agent/services/fleet/site/fleet-service.ts";
@@ -16,7 +16,7 @@ import { PROGRAMS } from "../../../agent/services/kubernetes/box-layout.ts";
 import type { BoxReport, KubernetesReport } from "../../../agent/services/kubernetes/report.ts";
 import type { StreamReport } from "../../../agent/services/stream-report.ts";
 import type { UpdateReport } from "../../../agent/services/update/report.ts";
-import { NOTE, REPORT_FIELDS } from "./report-schema.ts";
+import { PROBLEM_FIELDS, REPORT_FIELDS } from "./report-schema.ts";
 import {
   alwaysTrue,
   boolean,
@@ -37,12 +37,11 @@ import {
 
 export const NODE_NAME = { id: text("The node's id."), name: text("The node's name.") };
 
-export const PROBLEM_ID = named(
-  "ProblemId",
-  oneOf(
-    "A kind of problem. It is also the anchor of the problem's entry in [Troubleshooting](../troubleshooting.md).",
-    PROBLEM_IDS,
-  ),
+export const REMEDY = text("What to do, for someone at the box.");
+
+const PROBLEM = named(
+  "Problem",
+  object<Problem>("Something that is wrong, or under way.", { ...PROBLEM_FIELDS, remedy: REMEDY }),
 );
 
 const URLS = {
@@ -63,7 +62,6 @@ const NODE = named(
     uptimeMs: number("The time since the agent started."),
     ...URLS,
     broker: nullable(text("The URL of the node's broker for other agents, or null if that is off.")),
-    conditions: texts("This node's problems, each with its remedy."),
   }),
 );
 
@@ -73,13 +71,6 @@ const CLUSTER = named(
     name: text("The cluster's name."),
     id: nullable(text("The cluster's id, or null until the node belongs to a cluster.")),
     health: text("A one-line summary for a person."),
-    problems: list(
-      "The cluster's problems. They include the node's `conditions`.",
-      object<Problem>("A problem.", {
-        id: PROBLEM_ID,
-        text: text("A message for a person, with the remedy."),
-      }),
-    ),
     voters: integer("The number of voters."),
     votersReachable: integer("The number of reachable voters."),
     failuresTolerated: integer(
@@ -196,6 +187,7 @@ const LINK = named(
 
 const STATUS_FIELDS: Fields<AgentStatus> = {
   version: text("The agent's version."),
+  problems: list("The problems of the site, worst first. Judge its health by these alone.", PROBLEM),
   node: NODE,
   cluster: CLUSTER,
   raft: RAFT,
@@ -225,7 +217,6 @@ const UPDATE = named(
   object<UpdateReport>("The site's software updates.", {
     turn: nullable(text("The name of the box whose turn it is to update, or null.")),
     software: REPORT_FIELDS.software,
-    notes: list("The updates that are waiting, running or have failed.", NOTE),
     hasInstaller: optional(boolean("True if the installer has responded to this agent's last request.")),
   }),
 );
@@ -259,7 +250,6 @@ const DEVICES = named(
   object<DevicesReport>("The MQTT listener for devices.", {
     url: text("The listener's URL."),
     clients: integer("The number of clients that are connected to this box."),
-    problems: texts("The limits that were reached lately, on any box."),
   }),
 );
 
@@ -268,7 +258,6 @@ const FAILOVER = named(
   object<FailoverReport>("The site address, and failover between boxes.", {
     holder: nullable(text("The name of the box that holds the site address, or null.")),
     notes: texts("Messages that say which box has the site address, and which boxes serve only as voters."),
-    problems: texts("The problems, each with its remedy."),
   }),
 );
 
@@ -276,7 +265,9 @@ const KUBERNETES = named(
   "KubernetesStatus",
   object<KubernetesReport>("Kubernetes, as this agent sees it.", {
     health: text("A one-line summary for a person."),
-    isWell: boolean("True if all nodes are ready, the controllers run, and there are no problems."),
+    isWell: boolean(
+      "True if all nodes are ready, the controllers run, and no problem of Kubernetes needs attention.",
+    ),
     boxes: list(
       "The boxes that run Kubernetes.",
       object<BoxReport>("", {
@@ -292,12 +283,9 @@ const KUBERNETES = named(
         pods: integer("The number of pods that have not ended."),
         out: nullable(text("Why the box is out of service, or null if it is in service.")),
         volumes: texts("The PersistentVolumeClaims that are stored on this box, as `namespace/name`."),
-        problems: texts("The box's problems, each with its remedy."),
       }),
     ),
     addons: texts("The enabled add-ons."),
-    problems: texts("The problems on all boxes, each with its remedy."),
-    warnings: texts("Things that the operator has yet to do. They do not affect `isWell`."),
   }),
 );
 

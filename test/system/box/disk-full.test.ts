@@ -2,8 +2,10 @@ import { mkdtemp, readdir, readFile, rm, stat, symlink } from "node:fs/promises"
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
+import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
 import type { NodeSummary } from "../../../agent/core/membership/view/node-summaries.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { ownProblems } from "../../harness/problems.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { until } from "../../harness/until.ts";
@@ -54,11 +56,9 @@ async function idsOf(agent: AgentProcess): Promise<string> {
   return (await agent.rows("SELECT id FROM kept ORDER BY id")).join();
 }
 
-const conditions =
-  (pattern: RegExp) => (status: { readonly node: { readonly conditions: readonly string[] } }) =>
-    status.node.conditions.some((condition) => pattern.test(condition));
-const isHealthy = (status: { readonly node: { readonly conditions: readonly string[] } }): boolean =>
-  status.node.conditions.length === 0;
+const reports = (pattern: RegExp) => (status: AgentStatus) =>
+  ownProblems(status).some((problem) => pattern.test(problem));
+const isHealthy = (status: AgentStatus): boolean => ownProblems(status).length === 0;
 
 t.test("one of three disks fills up", async (t) => {
   const { cluster, volumes } = await start(t, 1);
@@ -76,13 +76,13 @@ t.test("one of three disks fills up", async (t) => {
     for (const agent of away) agent.start();
   }
   await volume.fill(LOW);
-  await small.untilStatus("says that it is short of space", conditions(/Free some space/));
+  await small.untilStatus("says that it is short of space", reports(/Free some space/));
   await until("another one leads", DEADLINE_MS, async () => {
     const { raft } = await second.status();
     return raft.leader !== null && raft.leader.name !== small.name ? true : null;
   });
-  await second.untilStatus("hears of it", ({ cluster }) =>
-    cluster.problems.some(({ text }) => text === "n1 is low on disk space."),
+  await second.untilStatus("hears of it", ({ problems }) =>
+    problems.some(({ text }) => text === "n1 is low on disk space."),
   );
   for (const agent of cluster.agents) await write(agent);
   await cluster.untilEqual();
@@ -108,7 +108,7 @@ t.test("one of three disks fills up", async (t) => {
   );
 
   await volume.fill(0);
-  await small.untilStatus("says that its disk is full", conditions(/^Disk full/));
+  await small.untilStatus("says that its disk is full", reports(/^Disk full/));
   for (let count = 0; count < 30; count++) await write(second);
   t.ok(small.isRunning, "a full disk does not crash the agent");
 
@@ -136,8 +136,8 @@ t.test("all three disks fill up", async (t) => {
   for (const leftBytes of [LOW, 0]) {
     await Promise.all(volumes.map((volume) => volume.fill(leftBytes)));
     // Wait for this. Otherwise a database might hit the full disk just as space is freed, and conclude that the disk is broken.
-    const condition = leftBytes === 0 ? /^Disk full/ : /Free some space/;
-    for (const agent of cluster.agents) await agent.untilStatus("is short of space", conditions(condition));
+    const text = leftBytes === 0 ? /^Disk full/ : /Free some space/;
+    for (const agent of cluster.agents) await agent.untilStatus("is short of space", reports(text));
     for (const agent of cluster.agents) {
       const refused = await until("a refusal", DEADLINE_MS, async () => {
         const answer = await agent.execute([["INSERT INTO kept VALUES (?)", -1]]);
@@ -184,9 +184,7 @@ t.test("the database fills all three disks, and the user can recover", async (t)
       while ((await add()).status === 200);
       const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
       const answer = await add();
-      return statuses.filter(conditions(/Free some space/)).length > 1 && answer.status === 507
-        ? answer
-        : null;
+      return statuses.filter(reports(/Free some space/)).length > 1 && answer.status === 507 ? answer : null;
     });
     t.match(refusal.error, /DELETE or DROP TABLE/);
   };

@@ -1,6 +1,7 @@
 import { stat, symlink } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
+import { ownProblems } from "../../harness/problems.ts";
 import { flipInRow } from "../../harness/store/flip-in-row.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { until } from "../../harness/until.ts";
@@ -57,8 +58,8 @@ t.test(
     for (const agent of agents) agent.start();
     const victims = agents.slice(0, volumes.length);
     for (const victim of victims) {
-      await victim.untilStatus("reports how much free space it needs", ({ node }) =>
-        node.conditions.some((condition) => /needs \d+ MiB more free space/.test(condition)),
+      await victim.untilStatus("reports how much free space it needs", (status) =>
+        ownProblems(status).some((problem) => /needs \d+ MiB more free space/.test(problem)),
       );
       t.ok(
         victim.lines.some((line) => /WARN.*needs \d+ MiB more free space/i.test(line)),
@@ -77,8 +78,8 @@ t.test(
     for (const volume of volumes) await volume.empty();
     for (const agent of agents)
       await until(`${agent.name} is repaired`, DEADLINE_MS, async () => {
-        const { raft, node } = await agent.status();
-        return raft.replicaDamage === null && node.conditions.length === 0 ? true : null;
+        const { raft, node, problems } = await agent.status();
+        return raft.replicaDamage === null && ownProblems({ node, problems }).length === 0 ? true : null;
       });
     await cluster.untilEqual();
     for (const agent of agents)

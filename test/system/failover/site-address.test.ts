@@ -72,14 +72,18 @@ t.test("status names the box that really has the site address", async (t) => {
   const problem = await until(
     "status says why",
     DEADLINE_MS,
-    async () => (await reportOf(second))?.problems[0] ?? null,
+    async () =>
+      (await second.status()).problems.find(
+        ({ id, text }) => id === "failover-does-not-work" && text.startsWith(first.name),
+      )?.text ?? null,
   );
   t.match(problem, new RegExp(`^${first.name}: The fence service failed to add`));
 
   await killFence(second);
   await until("status says that no box has it", DEADLINE_MS, async () => {
-    const report = await reportOf(second);
-    return report?.holder === null && report.problems.includes("No box currently holds the site address.")
+    const { failover, problems } = (await second.status()) as StatusResponse;
+    return failover?.holder === null &&
+      problems.some(({ text }) => text === "No box currently holds the site address.")
       ? true
       : null;
   });

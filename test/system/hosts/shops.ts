@@ -68,7 +68,9 @@ export class Shops {
     for (const host of this.hosts)
       await until(`all vote, as ${host.name} sees it`, DEADLINE_MS, async () => {
         const status = await host.run("trivet", "status").catch(() => "");
-        return status.startsWith(`HA: yes, ${size} of ${size} voters`) ? true : null;
+        // The site may have a warning that does not concern its voters, such as an unreachable head office.
+        const voters = `${size} of ${size} voters, tolerates ${Math.floor((size - 1) / 2)} more`;
+        return new RegExp(`^(?:HA: yes,|degraded:) ${voters}`).test(status) ? true : null;
       });
   }
 
@@ -78,7 +80,7 @@ export class Shops {
       await this.untilHealthy();
       await this.at(0).run("trivet", "sql", "CREATE TABLE sale (id INTEGER PRIMARY KEY)");
       const status = await this.at(1).run("systemctl", "status", "trivet");
-      t.match(status, /Status: "\w+; HA: yes, \d of \d voters/);
+      t.match(status, /Status: "\w+; (?:HA: yes,|degraded:) \d of \d voters, tolerates \d more/);
       const security = await this.at(1).run("systemd-analyze", "security", "trivet");
       const [, exposure = ""] = /exposure level for trivet.service: ([\d.]+)/.exec(security) ?? [];
       t.ok(exposure !== "" && Number(exposure) <= 2, `exposure ${exposure}`);

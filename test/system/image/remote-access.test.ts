@@ -265,7 +265,10 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
       await plugIn(machines, box(4));
       await untilShown("trivet --site 0421 node list", /^till-4 +(?:voter|leader)/m);
       await type("trivet --site 0421 node remove till-3");
-      t.match(await type("trivet --site 0421 status --wait ha"), /^HA: yes, 3 of 3 voters/m);
+      t.match(
+        await type("trivet --site 0421 status --wait ha"),
+        / 3 of 3 voters, tolerates 1 more failure$/m,
+      );
       await untilHealthy();
     }),
   );

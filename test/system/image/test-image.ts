@@ -42,7 +42,10 @@ async function joinCluster(
 }
 
 function untilThreeVote(agent: AgentProcess): Promise<AgentStatus> {
-  return agent.untilStatus("all vote", ({ cluster }) => cluster.health.startsWith("HA: yes, 3 of 3 voters"));
+  return agent.untilStatus(
+    "all vote",
+    ({ cluster }) => cluster.voters === 3 && cluster.failuresTolerated === 1,
+  );
 }
 
 /** The row count from a linearizable read, or null if no quorum responds. */

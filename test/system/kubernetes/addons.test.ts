@@ -149,7 +149,7 @@ t.test("add-ons", async (t) => {
     t.notMatch(await two.run(["nft", "list", "tables"]), "trivet-policy");
     await untilStatus(
       three,
-      /The NetworkPolicy default\/deny has no effect. Run: trivet addon enable network-policy/,
+      /The NetworkPolicy default\/deny has no effect .*\n +Run: trivet addon enable network-policy/,
     );
     await one.untilShown(
       "get clusterroles,apiservices -o name",

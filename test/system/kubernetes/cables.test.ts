@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { describeProblem } from "../../../agent/core/membership/view/problems.ts";
 import { type Box, eventually, OWN_DEV, Shop, stepsOf } from "./shop.ts";
 import { listOf, podOf, podSpecOf, workloadOf } from "./workloads.ts";
 
@@ -35,7 +36,7 @@ t.test("devices on a cable", async (t) => {
   const untilOffered = (wanted: RegExp) =>
     one.untilShown("get node shop-2 -o jsonpath={.status.allocatable}", wanted, WAIT_MS);
   const untilProblem = (wanted: RegExp) => {
-    const has = async () => (await one.status()).kubernetes?.problems.some((each) => wanted.test(each));
+    const has = async () => (await one.status()).problems.some((each) => wanted.test(describeProblem(each)));
     return eventually(`status shows ${wanted}`, async () => (await has()) ?? false, WAIT_MS);
   };
   const countCreated = async (app: string) =>

@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { describeProblem } from "../../../agent/core/membership/view/problems.ts";
 import { type Box, eventually, Shop } from "./shop.ts";
 import { WEB } from "./workloads.ts";
 
@@ -10,7 +11,8 @@ t.test("a shop whose network is in the pods' range chooses other ranges", async 
   one.boot("--kubernetes-cluster-cidr", "10.77.0.0/16");
   const problem = await eventually(
     "a problem",
-    async () => (await one.status()).kubernetes?.problems[0] ?? null,
+    async () =>
+      (await one.status()).problems.map(describeProblem).find((text) => text.includes("reserved")) ?? null,
   );
   t.match(problem, /eth0 has an address in 10\.77\.0\.0\/16.* Set kubernetes-cluster-cidr to a free range/);
   await one.cutPower();
@@ -20,7 +22,9 @@ t.test("a shop whose network is in the pods' range chooses other ranges", async 
   two.boot();
   await two.untilHealthy(2);
   t.match(
-    (await two.status()).kubernetes?.warnings,
+    (await two.status()).problems
+      .filter(({ id }) => id === "a-box-ignores-its-address-range")
+      .map(describeProblem),
     [
       /Set `kubernetes-cluster-cidr: 172\.20\.0\.0\/16`/,
       /Set `kubernetes-service-cidr: 192\.168\.100\.0\/24`/,

@@ -10,7 +10,7 @@ import { listOf, podOf, podSpecOf } from "./workloads.ts";
 
 needPrograms("etcdctl");
 
-const WARNING = /Run: trivet key export --recovery/;
+const WARNING = /#the-recovery-key-is-not-exported/;
 const SECURITY = readFileSync(projectPath("docs/security.md"), "utf8");
 
 t.test("secure defaults", async (t) => {

@@ -151,7 +151,7 @@ t.test("the packages, on Debian with systemd", async (t) => {
       await shows(
         one,
         "trivet status",
-        /shop-1: kube-proxy is not ready .* journalctl -u trivet-kube@kube-proxy/,
+        /shop-1: kube-proxy is not ready .*\n.* journalctl -u trivet-kube@kube-proxy/,
       ),
     );
     t.match(await sh(one, "journalctl -u trivet-kube@kube-proxy"), "no-such-flag");
@@ -239,7 +239,7 @@ t.test("the packages, on Debian with systemd", async (t) => {
   await step("status says what to do about the box without the package, and about a bad label", async (t) => {
     t.match(
       await sh(two, "trivet status"),
-      "shop-1: Kubernetes is not running on this box. Install the package",
+      /shop-1: Kubernetes is not running on this box\.\n +Install the package/,
     );
     await configure(one, "kubernetes: off");
     await untilHealthy(two);

@@ -6,7 +6,6 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { t } from "tap";
-import type { NamedFinding } from "../../../agent/cli/doctor/checks.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
@@ -25,11 +24,16 @@ async function trivet(enter: readonly string[], args: readonly string[], env: No
   return { code, stdout: stdout.trim() };
 }
 
-/** Resolves with the exit code and with the findings as lines: `problem disk: TEXT`. */
+/** Resolves with the exit code and with the results as lines: `warning disk: TEXT REMEDY`. */
 async function doctor(enter: readonly string[], args: readonly string[], env?: NodeJS.ProcessEnv) {
   const { code, stdout } = await trivet(enter, ["doctor", "--json", ...args], env);
-  const findings: readonly NamedFinding[] = JSON.parse(stdout).findings;
-  return { code, lines: findings.map(({ result, check, text }) => `${result} ${check}: ${text}`).join("\n") };
+  const results: readonly Readonly<Record<string, string>>[] = JSON.parse(stdout).results;
+  return {
+    code,
+    lines: results
+      .map(({ result, check, text, remedy = "" }) => `${result} ${check}: ${text} ${remedy}`)
+      .join("\n"),
+  };
 }
 
 t.test("trivet doctor on two boxes", async (t) => {
@@ -58,8 +62,8 @@ t.test("trivet doctor on two boxes", async (t) => {
       t.match(lines, new RegExp(`^ok ${check}:`, "m"));
     t.match(lines, /^skipped kernel: .*Kubernetes/m);
     // These two depend on the machine that runs the test.
-    t.notMatch(lines, /^problem (?!clock|disk: Sync)/m);
-    t.equal(code, /^problem/m.test(lines) ? 3 : 0);
+    t.notMatch(lines, /^warning (?!clock|disk: Sync)/m);
+    t.equal(code, /^warning/m.test(lines) ? 3 : 0);
   });
 
   await t.test("writes a report without secrets", async (t) => {
@@ -115,7 +119,7 @@ t.test("trivet doctor on two boxes", async (t) => {
 
   await t.test("does not mix the data of one node with the agent of another", async (t) => {
     const { lines } = await doctor(enter, [...args, "--data", other.directory]);
-    t.match(lines, /^problem agent: The agent that responds is n1, which does not use .*n2/m);
+    t.match(lines, /^warning agent: The agent that responds is n1, which does not use .*n2/m);
     t.match(lines, /^skipped cluster:/m);
   });
 
@@ -130,7 +134,7 @@ t.test("trivet doctor on two boxes", async (t) => {
     const { code, lines } = await doctor(enter, flags);
     t.equal(code, 3);
     t.match(lines, /^ok network: mqtts:\/\/10.77.0.2:8883/m);
-    t.match(lines, /^problem multicast: 10.77.0.2 does not answer mDNS. Allow UDP port 5353/m);
+    t.match(lines, /^warning multicast: 10.77.0.2 does not answer mDNS. Allow UDP port 5353/m);
   });
 
   await t.test("finds packet loss and bad keys without an agent", async (t) => {
@@ -143,11 +147,11 @@ t.test("trivet doctor on two boxes", async (t) => {
     const peer = ["--peer", "mqtts://10.77.0.2:8883", "--discovery", "off"];
     const { code, lines } = await doctor(enter, [...flags, ...peer]);
     t.equal(code, 3);
-    t.match(lines, /^problem agent: .*journalctl/m);
+    t.match(lines, /^warning agent: .*journalctl/m);
     t.match(lines, /^skipped cluster:/m);
-    t.match(lines, /^problem network: mqtts:\/\/10.77.0.2:8883: \d+ of 40 probes were lost/m);
-    t.match(lines, /^problem keys: .*cluster.key is accessible to every user.*chmod 600/m);
-    t.match(lines, /^problem keys: .*keys.json and its backup are corrupt/m);
+    t.match(lines, /^warning network: mqtts:\/\/10.77.0.2:8883: \d+ of 40 probes were lost/m);
+    t.match(lines, /^warning keys: .*cluster.key is accessible to every user.*chmod 600/m);
+    t.match(lines, /^warning keys: .*keys.json and its backup are corrupt/m);
   });
 });
 
@@ -161,10 +165,10 @@ exec "$@"`;
     ["doctor"],
   );
   t.equal(code, 3);
-  t.match(stdout, /^problem +settings +heartbeat-ms in \/etc\/trivet\/trivet.yaml: found "soon"/m);
-  t.match(stdout, /^problem +settings .*did you mean "name"/m);
-  t.match(stdout, /^problem +disk +\/mnt: .*read-only/m);
-  t.match(stdout, /^problem +disk +\/mnt: .*nearly full/m);
+  t.match(stdout, /^warning +settings +heartbeat-ms in \/etc\/trivet\/trivet.yaml: found "soon"/m);
+  t.match(stdout, /^warning +settings .*did you mean "name"/m);
+  t.match(stdout, /^warning +disk +\/mnt: .*read-only/m);
+  t.match(stdout, /^warning +disk +\/mnt: .*nearly full/m);
   t.match(stdout, /^skipped +network +The settings could not be loaded/m);
   t.notMatch(stdout, /^ok +(?!clock)/m);
 });

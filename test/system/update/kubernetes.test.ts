@@ -5,10 +5,10 @@ import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { requireTool } from "../../../agent/privileged/kubernetes-host/run-tool.ts";
 import type { FleetDocument, SoftwareEntry } from "../../../agent/services/fleet/document/fleet-document.ts";
-import { describeNote } from "../../../agent/services/fleet/site/fleet-note.ts";
 import { makeKubernetesPackage } from "../../harness/archives.ts";
 import { makePackage } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
+import { changesIn } from "../../harness/problems.ts";
 import { needPrograms, OLDER_CONDA_BIN } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
@@ -92,7 +92,7 @@ t.test("a site without a registry updates its workload and its Kubernetes", asyn
       ({ fleet }) =>
         fleet?.seen.fleet === version &&
         fleet.state === state &&
-        note.test(fleet.notes.map(describeNote).join("\n")),
+        note.test(changesIn(fleet.problems).join("\n")),
     );
   };
   const names = (kinds: string) =>
@@ -157,8 +157,9 @@ t.test("a site without a registry updates its workload and its Kubernetes", asyn
     await site.untilOne(
       "the drain has timed out",
       ({ fleet }) =>
-        fleet?.notes.some(
-          ({ is, why }) => is === "pending" && /evicting default\/pinned.*disruption budget/.test(why),
+        fleet?.problems.some(
+          ({ id, text }) =>
+            id === "an-update-is-pending" && /evicting default\/pinned.*disruption budget/.test(text),
         ) === true,
     );
     t.ok(await eventually("that node accepts pods again", async () => !(await cordoned()).includes(node)));

@@ -1,8 +1,8 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { describeNote } from "../../../agent/services/fleet/site/fleet-note.ts";
 import { makePackage } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
+import { changesIn } from "../../harness/problems.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { SystemdSite, sh } from "./systemd-site.ts";
 
@@ -22,16 +22,16 @@ t.test("a fleet's settings that need a restart", async (t) => {
   const site = new SystemdSite("0421", hosts);
   t.teardown(() => site.end());
   await site.install(office, [makePackage("deb")]);
-  /** Publishes the settings, and resolves with the site's notes once it has reached `state` and no box has or wants the turn. */
+  /** Publishes the settings, and resolves with the site's problems once it has reached `state` and no box has or wants the turn. */
   const publish = async (settings: object, state: string): Promise<string> => {
     const version = await office.publish({ settings: { ...SETTINGS, ...settings } });
-    let notes = "";
+    let problems = "";
     await site.untilAll(`the site is ${state}`, ({ fleet, update }) => {
-      notes = fleet?.notes.map(describeNote).join("\n") ?? "";
-      const isOver = !update?.turn && (state === "waiting" || !notes.includes(" pending: "));
+      problems = changesIn(fleet?.problems).join("\n");
+      const isOver = !update?.turn && (state === "waiting" || !problems.includes(" pending: "));
       return fleet?.seen.fleet === version && fleet.state === state && isOver;
     });
-    return notes;
+    return problems;
   };
   const listening = (port: number) =>
     Promise.all(hosts.map(async (host) => (await sh(host, `ss -Hltnp sport = :${port}`)).includes("node")));
@@ -58,8 +58,8 @@ t.test("a fleet's settings that need a restart", async (t) => {
       "the window applies",
       ({ fleet }) => fleet?.seen.fleet === version && fleet.state === "applied",
     );
-    const notes = await publish(window, "waiting");
-    t.match(notes, /settings on shop-\d pending: http-origin, https, .*: waiting for the update window/);
+    const problems = await publish(window, "waiting");
+    t.match(problems, /settings on shop-\d pending: http-origin, https, .*: waiting for the update window/);
     // Without the window, a box would take the turn after ten seconds.
     await delay(20_000);
     t.strictSame(await restarts(), [[], [], []]);
@@ -86,8 +86,8 @@ t.test("a fleet's settings that need a restart", async (t) => {
 
   await t.test("are reverted on a box that cannot start with them, and the turns stop", async (t) => {
     for (const host of hosts) await block(host, 8443);
-    const notes = await publish({ https: "0.0.0.0:8443" }, "failed");
-    t.match(notes, /^settings on shop-\d failed: https: rolled back .*already in use[^\n]*$/);
+    const problems = await publish({ https: "0.0.0.0:8443" }, "failed");
+    t.match(problems, /^settings on shop-\d failed: https: rolled back .*already in use[^\n]*$/);
     t.equal((await restarts()).flat().length, 4);
     t.strictSame(await listening(4443), [true, true, true]);
     await publish({ https: "0.0.0.0:8443", "log-level": "info" }, "failed");
@@ -97,14 +97,14 @@ t.test("a fleet's settings that need a restart", async (t) => {
   });
 
   await t.test("are refused without a restart if another machine has the site address", async (t) => {
-    const notes = await publish({ "site-address": `${desk.place.address}/24` }, "failed");
-    t.match(notes, /failed: site-address: another machine \([\da-f:]{17}\) has the address/);
+    const problems = await publish({ "site-address": `${desk.place.address}/24` }, "failed");
+    t.match(problems, /failed: site-address: another machine \([\da-f:]{17}\) has the address/);
     t.equal((await restarts()).flat().length, 4);
   });
 
   await t.test("are reverted on a box that starts but does not work with them", async (t) => {
-    const notes = await publish({ "site-address": "192.168.99.50/24" }, "failed");
-    t.match(notes, /failed: site-address: rolled back .*no IP address on that network/);
+    const problems = await publish({ "site-address": "192.168.99.50/24" }, "failed");
+    t.match(problems, /failed: site-address: rolled back .*no IP address on that network/);
     t.equal((await restarts()).flat().length, 6, "one box has restarted twice");
     t.equal(await publish({}, "applied"), "");
   });
@@ -121,7 +121,7 @@ t.test("a fleet's settings that need a restart", async (t) => {
       await block(host, 1883);
       await sh(host, "systemctl start trivet");
       await site.untilAll("the box reports why", ({ fleet, update }) =>
-        Boolean(!update?.turn && fleet?.notes.some(({ why }) => /1883.*already in use/.test(why))),
+        Boolean(!update?.turn && fleet?.problems.some(({ text }) => /1883.*already in use/.test(text))),
       );
       t.strictSame(await listening(4443), [true, true, true], "the other listener stays");
       await sh(host, "systemctl stop blocker.socket");

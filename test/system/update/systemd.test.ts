@@ -125,9 +125,8 @@ t.test("a fleet of three sites updates its agents", async (t) => {
     await office.killWebServer();
     await office.startWebServer("limit_rate 100k;");
     const rollout = install("0.4.0");
-    await pilot.untilOne(
-      "it downloads",
-      ({ update }) => update?.notes.some(({ why }) => /downloading, [1-9]/.test(why)) === true,
+    await pilot.untilOne("it downloads", ({ problems }) =>
+      problems.some(({ text }) => /downloading, [1-9]/.test(text)),
     );
     await killLeader("during the download");
     await pilot.untilOne("a box has the turn", ({ update }) => Boolean(update?.turn));
@@ -207,9 +206,10 @@ t.test("a fleet of three sites updates its agents", async (t) => {
       ],
     );
     await untilAllRun("0.2.0");
-    t.match(
+    t.notMatch(
       (await office.attempt("fleet", "status", "0001")).output,
-      /problem +software\/trivet on shop-\d rolled back: 0\.5\.0/,
+      /0\.5\.0/,
+      "the undo has ended the problem",
     );
     // A box that crashes may lose the response to a write. The cluster itself must not have refused any.
     t.strictSame(

@@ -116,7 +116,7 @@ t.test("three boxes install what the fleet's document names", async (t) => {
       async () => (await office.attempt("fleet", "status")).output.includes(why) || null,
     );
     const version = await office.publish({ software: { till: twelve } });
-    await site.untilShown(new RegExp(`^applied ${version}\n.*rolled back: ${why}$`, "s"));
+    await site.untilShown(new RegExp(`^applied ${version}\ninstalled till 12$`));
     for (const { directory } of cluster.agents)
       await until(
         "unwanted files are deleted",

@@ -1,8 +1,8 @@
 import { cp, writeFile } from "node:fs/promises";
 import { t } from "tap";
 import type { SoftwareEntry } from "../../../agent/services/fleet/document/fleet-document.ts";
-import { describeNote } from "../../../agent/services/fleet/site/fleet-note.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
+import { changesIn } from "../../harness/problems.ts";
 import { type Box, eventually, Shop } from "../kubernetes/shop.ts";
 
 t.test("removing a workload does not open the way to an old release", async (t) => {
@@ -25,7 +25,7 @@ t.test("removing a workload does not open the way to an old release", async (t) 
     return eventually("the site has decided", async () => {
       const { fleet, update } = await box.status();
       if (fleet?.seen.fleet !== version || !["applied", "failed"].includes(fleet.state)) return null;
-      return fleet.notes.map(describeNote).join() || (update?.software["menu"] ?? "none");
+      return changesIn(fleet.problems).join() || (update?.software["menu"] ?? "none");
     });
   };
 

@@ -8,7 +8,7 @@ import { testScope } from "../../harness/test-scope.ts";
 const health = "HA: yes, 3 of 3 voters";
 
 function statusOf(isStuck: boolean): AgentStatus {
-  return { raft: { role: "leader", isStuck }, cluster: { health, problems: [] } } as unknown as AgentStatus;
+  return { raft: { role: "leader", isStuck }, cluster: { health }, problems: [] } as unknown as AgentStatus;
 }
 
 t.test("ServiceReport feeds the watchdog only while the agent makes progress", async (t) => {

@@ -1,13 +1,32 @@
 import { readFileSync } from "node:fs";
 import { t } from "tap";
-import { formatStatus, statusProblems } from "../../../agent/cli/format-status.ts";
-import { withPointers } from "../../../agent/cli/troubleshooting.ts";
-import { PROBLEM_IDS, problemsOf } from "../../../agent/core/membership/view/problems.ts";
-import { sampleStatus } from "../../harness/api/sample-status.ts";
+import { findCommand, isRemote, parseArguments, splitLeadingFlags } from "../../../agent/cli/command.ts";
+import { formatProblems } from "../../../agent/cli/troubleshooting.ts";
+import { COMMANDS } from "../../../agent/commands.ts";
+import { PROBLEM_IDS } from "../../../agent/core/membership/view/problem-kinds.ts";
+import { atDesk, createProblem } from "../../../agent/core/membership/view/problems.ts";
+import { REMOTE_FLAGS } from "../../../agent/head-office/remote/run-at-sites.ts";
 import { projectPath } from "../../harness/project.ts";
 
-const idsIn = (lines: readonly string[]): readonly string[] =>
-  lines.flatMap((line) => /docs\/troubleshooting\.md#(.*)/.exec(line)?.[1] ?? []);
+/** Returns the commands that a remedy quotes, with a word in place of each placeholder. */
+function commandsIn(remedy: string): readonly string[][] {
+  return Array.from(remedy.matchAll(/`trivet ([^`]+)`/g), ([, line = ""]) => line.split(" "));
+}
+
+/** Parses a command line as `trivet` does. Throws if there is no such command, or if it does not take these flags. */
+function parse(words: readonly string[]) {
+  const { leading, rest } = splitLeadingFlags(words);
+  const {
+    command,
+    path,
+    rest: args,
+  } = findCommand({ name: "trivet", summary: "", subcommands: COMMANDS }, rest);
+  if (!("run" in command)) throw new Error(`there is no command trivet ${words.join(" ")}`);
+  const isForSite = leading.length > 0;
+  const flags = [...(command.flags ?? []), ...(isForSite ? REMOTE_FLAGS : [])];
+  if (!command.isPassThrough) parseArguments({ ...command, flags }, [...leading, ...args], path);
+  return { isForSite, needsAgent: isRemote(command) };
+}
 
 t.test("docs/troubleshooting.md has one entry for each problem id, and no other entries", async (t) => {
   const page = readFileSync(projectPath("docs/troubleshooting.md"), "utf8");
@@ -18,37 +37,46 @@ t.test("docs/troubleshooting.md has one entry for each problem id, and no other 
   t.strictSame(anchors.toSorted(), PROBLEM_IDS.toSorted());
 });
 
-t.test("withPointers() points to an entry once for adjacent problems of one kind", async (t) => {
-  const problems = [...problemsOf("a-disk-is-full", ["a", "b"]), ...problemsOf("a-disk-is-slow", ["c"])];
-  t.strictSame(
-    withPointers([{ text: "fine" }, ...problems]).map((line) => line.replace(/See .*#/, "#")),
-    ["fine", "a", "b", "  #a-disk-is-full", "c", "  #a-disk-is-slow"],
-  );
+t.test("every remedy quotes only commands that exist", async (t) => {
+  for (const id of PROBLEM_IDS)
+    t.doesNotThrow(() => commandsIn(createProblem(id, "", "").remedy).forEach(parse), id);
 });
 
-t.test("the text and the JSON of trivet status point to the same entries", async (t) => {
-  const healthy = sampleStatus();
-  t.strictSame([idsIn(formatStatus(healthy)), statusProblems(healthy)], [[], []]);
-  const status = {
-    ...healthy,
-    cluster: { ...healthy.cluster, health: "waiting: a cluster was found" },
-    devices: { url: "mqtt://127.0.0.1:1883", clients: 0, problems: ["too many"] },
-    failover: { address: null, holder: null, notes: [], problems: ["no fence"] },
-    kubernetes: {
-      health: "",
-      isWell: false,
-      boxes: [],
-      addons: [],
-      problems: ["down"],
-      warnings: ["export"],
-    },
-  };
-  const ids = [
-    "the-cluster-is-not-ready",
-    "devices-reach-a-limit",
-    "failover-does-not-work",
-    "kubernetes-is-not-healthy",
-    "kubernetes-needs-a-setup-step",
-  ];
-  t.strictSame([idsIn(formatStatus(status)), statusProblems(status).map(({ id }) => id)], [ids, ids]);
+t.test("every remedy that is shown at the desk works from the desk", async (t) => {
+  for (const id of PROBLEM_IDS) {
+    const { remedy } = atDesk(createProblem(id, "", "", "Run `reboot` on this box."), "0421");
+    t.notMatch(
+      remedy,
+      /`(?!trivet)\w+( -?\w+)+`|`\w+ctl|\/etc\/|\bth(is|at) (box|node)\b|SITE/,
+      `${id} needs no login`,
+    );
+    for (const words of commandsIn(remedy)) {
+      const { isForSite, needsAgent } = parse(words);
+      t.equal(isForSite, needsAgent, `trivet ${words.join(" ")} has --site exactly if it talks to an agent`);
+    }
+  }
 });
+
+t.test(
+  "formatProblems() gives the remedy and the entry once for adjacent problems of one kind",
+  async (t) => {
+    const problems = [
+      createProblem("a-disk-is-full", "a", "a is full.", "Free it."),
+      createProblem("a-disk-is-full", "b", "b is full.", "Free it."),
+      createProblem("an-update-is-running", "c", "c is \x1b[2Jupdating.", "Wait."),
+    ];
+    t.strictSame(
+      formatProblems(problems).map((line) => line.replace(/See .*#/, "#").replace(/ is \S*updating/, "")),
+      [
+        "warning  a is full.",
+        "warning  b is full.",
+        "         Free it.",
+        "         #a-disk-is-full",
+        "notice   c.",
+        "         Wait.",
+        "         #an-update-is-running",
+      ],
+    );
+    t.notMatch(formatProblems(problems).join(), "\x1b");
+  },
+);

@@ -13,7 +13,7 @@ import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kuber
 import { NODE_NAME } from "../../../agent/services/kubernetes/box-layout.ts";
 import { type BoxSpec, parseBoxSpec, parseVolumeName } from "../../../agent/services/kubernetes/box-spec.ts";
 import {
-  buildReport,
+  assessKubernetes,
   NOTHING_RUNS,
   parseBoxState,
   shouldRunControllers,
@@ -30,6 +30,7 @@ import {
   withRetired,
 } from "../../../agent/services/kubernetes/node/roster.ts";
 import type { BoxState } from "../../../agent/services/kubernetes/report.ts";
+import { unhealthy } from "../../../agent/services/kubernetes/report.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testRandom } from "../../harness/test-random.ts";
 
@@ -172,25 +173,29 @@ t.test(
   },
 );
 
-t.test("buildReport() says which pods wait for which box", async (t) => {
+t.test("assessKubernetes() says which pods wait for which box", async (t) => {
   const running = ["kube-controller-manager", "kube-scheduler"];
-  const states = new Map([[A, parseBoxState({ running, isReady: true, pods: 1, problems: ["It is hot."] })]]);
+  const states = new Map([
+    [A, parseBoxState({ running, isReady: true, pods: 1, problems: [unhealthy("It is hot.")] })],
+  ]);
   const volumes = [B, C].map((nodeId) => ({ name: "", nodeId, claim: `default/${nodeId[0]}`, isDue: false }));
   t.match(
-    buildReport(
+    assessKubernetes(
       rosterOf("one", "two"),
       states,
       volumes,
-      { nodeId: A, addons: [], problems: [], waiting: [], warnings: [] },
+      { nodeId: A, addons: [], problems: [], waiting: [] },
       { outageOf: () => null },
     ),
     {
-      health: /^1 of 2 nodes ready, 1 pod$/,
-      isWell: false,
+      report: { health: /^1 of 2 nodes ready, 1 pod$/, isWell: false },
       problems: [
-        "one: It is hot.",
-        /^two is unreachable. Pods that use these volumes are waiting for the box: default\/b\. .* trivet node remove two$/,
-        /default\/c is on a box that has left/,
+        { text: "one: It is hot." },
+        {
+          text: /two is unreachable. Pods that use these volumes are waiting for the box: default\/b\.$/,
+          remedy: /trivet node remove two$/,
+        },
+        { text: /default\/c is on a box that has left/ },
       ],
     },
   );

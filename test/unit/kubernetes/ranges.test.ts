@@ -1,6 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { t } from "tap";
 import { DEFAULT_RANGES, isPodRange, isServiceRange } from "../../../agent/core/config/address-range.ts";
+import { describeProblem } from "../../../agent/core/membership/view/problems.ts";
 import { deriveSecret } from "../../../agent/services/kubernetes/authority.ts";
 import {
   apiServiceAddressOf,
@@ -8,7 +9,7 @@ import {
   dnsServiceAddressOf,
   podNetworkOf,
 } from "../../../agent/services/kubernetes/box-layout.ts";
-import { describeIgnoredRanges, describeOverlaps } from "../../../agent/services/kubernetes/node/ranges.ts";
+import { findIgnoredRanges, findOverlaps } from "../../../agent/services/kubernetes/node/ranges.ts";
 import { EMPTY_ROSTER, withAuthority, withRanges } from "../../../agent/services/kubernetes/node/roster.ts";
 
 const OTHER = { pods: "172.20.0.0/16", services: "192.168.100.0/24" };
@@ -51,22 +52,24 @@ t.test("withRanges() changes the ranges only until Kubernetes has started", asyn
   t.equal(withRanges(STARTED, OTHER), STARTED);
 });
 
-t.test("describeOverlaps() names the way out that is still open", async (t) => {
+t.test("findOverlaps() names the way out that is still open", async (t) => {
   const links = [
     { name: "eth0", via: "10.43.255.7" },
     { name: "wlan0", via: "10.44.0.0" },
   ];
   const found = "Interface eth0 has an address in 10.43.0.0/16, which is reserved for Kubernetes.";
-  t.strictSame(describeOverlaps(EMPTY_ROSTER, DEFAULT_RANGES, links), [
+  t.strictSame(findOverlaps(EMPTY_ROSTER, DEFAULT_RANGES, links).map(describeProblem), [
     `${found} Set kubernetes-service-cidr to a free range, and restart the agent.`,
   ]);
-  t.strictSame(describeOverlaps(EMPTY_ROSTER, OTHER, links), []);
-  t.strictSame(describeOverlaps(STARTED, OTHER, links), [`${found} Use a different range for that network.`]);
+  t.strictSame(findOverlaps(EMPTY_ROSTER, OTHER, links).map(describeProblem), []);
+  t.strictSame(findOverlaps(STARTED, OTHER, links).map(describeProblem), [
+    `${found} Use a different range for that network.`,
+  ]);
 });
 
-t.test("describeIgnoredRanges() reports a setting that differs from the cluster's range", async (t) => {
-  t.strictSame(describeIgnoredRanges(EMPTY_ROSTER, OTHER), []);
-  t.strictSame(describeIgnoredRanges(STARTED, { ...DEFAULT_RANGES, pods: OTHER.pods }), [
+t.test("findIgnoredRanges() reports a setting that differs from the cluster's range", async (t) => {
+  t.strictSame(findIgnoredRanges(EMPTY_ROSTER, OTHER).map(describeProblem), []);
+  t.strictSame(findIgnoredRanges(STARTED, { ...DEFAULT_RANGES, pods: OTHER.pods }).map(describeProblem), [
     "This box ignores its range 172.20.0.0/16, because the cluster's cannot change. Set `kubernetes-cluster-cidr: 10.42.0.0/16` on this box.",
   ]);
 });

@@ -1,5 +1,6 @@
 import { t } from "tap";
-import { assessHealth, describeHealth } from "../../../agent/core/membership/view/health.ts";
+import { assessHealth, headlineOf } from "../../../agent/core/membership/view/health.ts";
+import { createProblem } from "../../../agent/core/membership/view/problems.ts";
 
 const CASES = [
   { up: "a", down: "", leader: true, tolerates: 0, says: "HA: no, 1 of 1 voter, tolerates no failure" },
@@ -23,29 +24,21 @@ const CASES = [
     down: "c",
     leader: true,
     tolerates: 0,
-    says: "degraded: 2 of 3 voters, tolerates no failure. c is unreachable",
+    says: "degraded: 2 of 3 voters, tolerates no failure",
   },
   {
     up: "abcd",
     down: "e",
     leader: true,
     tolerates: 1,
-    says: "degraded: 4 of 5 voters, tolerates 1 more failure. e is unreachable",
+    says: "degraded: 4 of 5 voters, tolerates 1 more failure",
   },
   {
     up: "a",
     down: "bc",
     leader: false,
     tolerates: -1,
-    says: "no quorum: 1 of 3 voters. b and c are unreachable. Bring the missing voters back. If they are permanently lost, run `trivet recover` on the node whose data you want to keep",
-  },
-  {
-    up: "ab",
-    down: "c",
-    awayMs: 200_000,
-    leader: true,
-    tolerates: 0,
-    says: "degraded: 2 of 3 voters, tolerates no failure. c is unreachable (for 3 min 20 s)",
+    says: "no quorum: 1 of 3 voters",
   },
   {
     up: "abc",
@@ -70,7 +63,7 @@ const CASES = [
     impaired: 1,
     forked: 1,
     tolerates: -1,
-    says: "no quorum: 2 of 3 voters, 1 of them with a conflicting log. c is unreachable. Bring the missing voters back. If they are permanently lost, run `trivet recover` on the node whose data you want to keep",
+    says: "no quorum: 2 of 3 voters, 1 of them with a conflicting log",
   },
   {
     up: "abc",
@@ -89,30 +82,20 @@ const CASES = [
   },
 ];
 
-for (const {
-  up,
-  down,
-  leader,
-  tolerates,
-  says,
-  impaired = 0,
-  forked = 0,
-  awayMs = 0,
-  full = false,
-} of CASES) {
+for (const { up, down, leader, tolerates, says, impaired = 0, forked = 0, full = false } of CASES) {
   t.test(`assessHealth(): ${says}`, async (t) => {
     const health = assessHealth({
       nodes: up.length + down.length,
-      reachable: [...up],
+      voters: up.length + down.length,
+      votersReachable: up.length,
       impaired,
       forked,
-      unreachable: [...down],
-      unreachableMs: awayMs,
       hasLeader: leader,
       isFull: full,
       cutOff: null,
     });
-    t.equal(describeHealth(health), `${says}.`);
+    const problems = down || impaired ? [createProblem("a-node-is-stuck", "c", "c is stuck.")] : [];
+    t.equal(headlineOf(health, problems), says);
     t.equal(health.failuresTolerated, tolerates);
     t.equal(health.voters, up.length + down.length);
     t.equal(health.votersReachable, up.length);

@@ -39,7 +39,7 @@ t.test("announcedMembers() accepts only valid members", async (t) => {
 t.test("replicaHolders() returns a different order on each node, with unhealthy nodes last", async (t) => {
   const peers = peersOf({
     [A]: {},
-    [B]: { extra: { conditions: ["diverged"] } },
+    [B]: { extra: { problems: ["a-replica-has-diverged"] } },
     [C]: { role: "standby" },
     [D]: { role: "spare" },
     ["e".repeat(32)]: { clusterId: "two" },

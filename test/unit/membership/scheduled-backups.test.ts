@@ -108,7 +108,7 @@ t.test("ScheduledBackups retries after a failure, and removes no old backup", as
   t.match(node.log, [/Cannot write a backup/]);
   const fault = /the disk is tired \(latest backup: 19700101T000000Z\)/;
   t.match(backups.report, { newestMs: 0, failures: 1, fault });
-  t.match(backups.conditions(), [{ code: "backup-failed", text: fault }]);
+  t.match(backups.nodeProblems("n1"), [{ id: "a-backup-fails", text: fault }]);
   t.ok((await readdir(directory)).includes("shop-n1-19700101T000000Z.db"));
   node.content = "data";
   clock.advance(HOUR_MS / 12);
@@ -116,7 +116,7 @@ t.test("ScheduledBackups retries after a failure, and removes no old backup", as
   const left = (await readdir(directory)).filter((name) => name.endsWith(".db"));
   t.strictSame(left, ["shop-n1-19700101T010500Z.db"]);
   t.strictSame(backups.report, { newestMs: HOUR_MS + HOUR_MS / 12, failures: 1, fault: null });
-  t.strictSame(backups.conditions(), []);
+  t.strictSame(backups.nodeProblems("n1"), []);
   const metrics = new MetricsText();
   backups.metrics(metrics);
   t.match(metrics.toString(), /^trivet_backup_last_success_timestamp_seconds 3900$/m);
@@ -216,5 +216,5 @@ t.test("ScheduledBackups reports a lost directory before the next backup is due"
   await writeFile(directory, "not a directory");
   clock.advance(HOUR_MS);
   await asleep(clock);
-  t.match(backups.conditions(), [{ code: "backup-failed" }]);
+  t.match(backups.nodeProblems("n1"), [{ id: "a-backup-fails" }]);
 });

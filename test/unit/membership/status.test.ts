@@ -2,84 +2,21 @@ import { t } from "tap";
 import { formatStatus } from "../../../agent/cli/format-status.ts";
 import type { Peer } from "../../../agent/core/bus/mesh/peer-table.ts";
 import type { Damage } from "../../../agent/core/membership/data/open-storage.ts";
-import { type ConditionCode, findConditions } from "../../../agent/core/membership/view/conditions.ts";
 import { describeHealth } from "../../../agent/core/membership/view/health.ts";
+import { findNodeProblems } from "../../../agent/core/membership/view/node-problems.ts";
 import { announcedFormat, buildPresence } from "../../../agent/core/membership/view/presence.ts";
+import type { ProblemId } from "../../../agent/core/membership/view/problem-kinds.ts";
+import { createProblem, type Problem } from "../../../agent/core/membership/view/problems.ts";
 import { buildStatus, type StatusInput } from "../../../agent/core/membership/view/status.ts";
 import type { ReplicaStatus } from "../../../agent/core/replica/member/replica-status.ts";
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { SQL_MEMORY_BYTES } from "../../../agent/core/replica/proposal.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { problemsIn } from "../../harness/problems.ts";
+import { ownProblems, problemsIn } from "../../harness/problems.ts";
+import { A, a, B, b, C, c, input, peer, voters } from "../../harness/status-input.ts";
 
-const [A, B, C] = ["a".repeat(32), "b".repeat(32), "c".repeat(32)] as const;
-const voters = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001"));
-const [a = "", b = "", c = ""] = voters;
-
-function peer(nodeId: string, memberId: string, options: { readonly up?: boolean } = {}): [string, Peer] {
-  const raft = { term: 1, leader: A };
-  const known = { version: "1", clusterId: "one", broker: null, role: "voter", raft };
-  const presence = { ...known, name: `name-${nodeId[0]}`, memberId, api: `http://${nodeId[0]}` };
-  return [nodeId, { nodeId, epoch: 1, presence, up: options.up ?? true, suspect: false }];
-}
-
-function input(peers: readonly [string, Peer][]): StatusInput {
-  return {
-    node: { version: "1", name: "name-a", api: "http://a", https: null, etcd: null, broker: null },
-    identity: { id: A, memberId: a },
-    uptimeMs: 1,
-    clusterName: "shop",
-    clusterId: "one",
-    expect: 3,
-    size: 0,
-    conditions: [],
-    keys: { inUse: 1, isProvisional: false, isChanging: false, lacking: [] },
-    replica: {
-      ...{
-        memberId: a,
-        role: "leader",
-        term: 1,
-        leader: a,
-        firstIndex: 1,
-        lastIndex: 9,
-        logBytes: 900,
-        commitIndex: 9,
-        appliedIndex: 9,
-        stalledMs: 0,
-        hungMs: 0,
-        lagMs: 0,
-      },
-      ...{
-        voters,
-        outgoing: [],
-        learners: [],
-        snapshot: null,
-        replicaFault: null,
-        snapshotLackBytes: 0,
-        replicaDamage: null,
-        entryWait: null,
-      },
-      timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },
-      peers: [
-        {
-          member: b,
-          match: 9,
-          next: 10,
-          state: "replicate",
-          isActive: true,
-          isResting: false,
-          rttMs: 0.3456,
-        },
-        { member: c, match: 2, next: 3, state: "snapshot", isActive: true, isResting: false, rttMs: null },
-      ],
-    },
-    peers: new Map(peers),
-    awayMs: () => null,
-    decision: [],
-    names: new Map(),
-    links: [],
-    keyMismatches: [],
-  };
+function own(id: ProblemId, text = ""): Problem {
+  return createProblem(id, "name-a", text);
 }
 
 t.test("buildStatus() counts the reachable voters", async (t) => {
@@ -124,13 +61,20 @@ t.test("buildStatus() reports the leader's view of the other logs, and an incomi
 });
 
 t.test("buildStatus() does not count a node that came back as a new member: its vote is lost", async (t) => {
-  const { cluster } = buildStatus(input([peer(B, b), peer(C, memberIdOf(C, "99999999"))]));
+  const { cluster, problems } = buildStatus(input([peer(B, b), peer(C, memberIdOf(C, "99999999"))]));
   t.match(cluster, {
     votersReachable: 2,
     failuresTolerated: 0,
     health: /^degraded: 2 of 3 voters/,
-    problems: [{ text: "name-c is unreachable" }],
   });
+  t.match(problems, [{ text: "name-c is unreachable" }]);
+});
+
+t.test("buildStatus() reports a dead node that holds no data, until it is removed", async (t) => {
+  const healthy = input([peer(B, b), peer(C, c)]);
+  const { cluster, problems } = buildStatus({ ...healthy, names: new Map([["d".repeat(32), "name-d"]]) });
+  t.equal(cluster.health, "degraded: 3 of 3 voters, tolerates 1 more failure");
+  t.match(problems, [{ id: "a-node-is-unreachable", subject: "name-d" }]);
 });
 
 t.test("buildStatus() counts both sets while the voters are being changed", async (t) => {
@@ -157,8 +101,12 @@ t.test("buildStatus() counts both sets while the voters are being changed", asyn
   t.match(joint.cluster, {
     ...{ voters: 3, votersReachable: 1, failuresTolerated: -1 },
     health: "no quorum: 1 of 3 voters; a membership change is in progress",
-    problems: [{ text: "name-c and name-d are unreachable" }, { text: /trivet recover/ }],
   });
+  t.match(joint.problems, [
+    { remedy: /trivet recover/ },
+    { text: "name-c is unreachable" },
+    { text: "name-d is unreachable" },
+  ]);
 });
 
 t.test("buildStatus() says what is missing without a quorum, and before there is a cluster", async (t) => {
@@ -166,12 +114,12 @@ t.test("buildStatus() says what is missing without a quorum, and before there is
   t.match(alone.cluster, {
     failuresTolerated: -1,
     health: /^no quorum: 1 of 3 voters$/,
-    problems: [{ text: "name-b and cccccccc are unreachable" }],
   });
+  t.match(alone.problems, [{ id: "there-is-no-quorum" }, { subject: "name-b" }, { subject: "cccccccc" }]);
   const restarted = { ...input([]), uptimeMs: 40_000, names: new Map([[B, "shop-2"]]) };
   t.match(
-    describeHealth(buildStatus(restarted).cluster),
-    /^no quorum: 1 of 3 voters\. shop-2 and cccccccc are unreachable \(for 40 s\)/,
+    describeHealth(buildStatus(restarted)),
+    /^no quorum: 1 of 3 voters\..* shop-2 is unreachable \(for 40 s\).* cccccccc is unreachable/,
     "a node that has not been seen since startup is still shown by name",
   );
   const [, other] = peer(B, b);
@@ -190,94 +138,105 @@ t.test("buildStatus() says what is missing without a quorum, and before there is
 });
 
 t.test("buildStatus() does not count a voter that could not take over", async (t) => {
-  const reported = (...conditions: string[]): string => {
+  const reported = (...problems: ProblemId[]): string => {
     const [, other] = peer(B, b);
-    const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra: { conditions } } };
-    return describeHealth(buildStatus(input([[B, sick], peer(C, c)])).cluster);
+    const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra: { problems } } };
+    return describeHealth(buildStatus(input([[B, sick], peer(C, c)])));
   };
-  t.match(reported("behind"), /^degraded: 3 of 3 voters, tolerates no failure\. name-b is catching up\.$/);
-  t.match(reported("log-full"), /^degraded: .* no failure\. name-b cannot append to its log\.$/);
-  t.match(reported("disk-low"), /^HA: yes, 3 of 3 voters, tolerates 1 more failure\. name-b is low on disk/);
-  const own = buildStatus({
+  t.match(
+    reported("a-node-is-catching-up"),
+    /^degraded: 3 of 3 voters, tolerates no failure\. name-b is catching up\. /,
+  );
+  t.match(reported("a-log-is-full"), /^degraded: .* no failure\. name-b cannot append to its log\. /);
+  t.match(
+    reported("a-disk-is-nearly-full"),
+    /^degraded: 3 of 3 voters, tolerates 1 more failure\. name-b is low on disk/,
+  );
+  const stuck = buildStatus({
     ...input([peer(B, b), peer(C, c)]),
-    conditions: [{ code: "stuck", text: "it is" }],
+    nodeProblems: [own("a-node-is-stuck", "it is")],
   });
-  t.match(own.cluster, { failuresTolerated: 0, health: /^degraded: /, problems: [{ text: "it is" }] });
+  t.match(stuck, {
+    cluster: { failuresTolerated: 0, health: /^no writes: / },
+    problems: [{ severity: "critical", text: /name-a is stuck/ }, { text: "it is" }],
+  });
   const full = buildStatus({
     ...input([peer(B, b), peer(C, c)]),
-    conditions: [{ code: "disk-low", text: "so" }],
+    nodeProblems: [own("a-disk-is-nearly-full", "so")],
   });
   t.match(full.cluster.health, /^no writes: 3 of 3 voters, the leader is low on disk space$/);
 });
 
-t.test("findConditions() says what keeps a member from following", async (t) => {
+t.test("findNodeProblems() says what keeps a member from following", async (t) => {
   const { replica } = input([]);
   if (replica === null) throw new Error("a replica");
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
-  const conditions = (change: Partial<ReplicaStatus>) =>
-    findConditions({
+  const nodeProblems = (change: Partial<ReplicaStatus>) =>
+    findNodeProblems({
+      name: "name-a",
       duplicate: null,
       damage: null,
       isRejoining: false,
       disk,
       replica: { ...replica, ...change },
     });
-  t.strictSame(conditions({ stalledMs: 300, entryWait: { ms: 300, reason: "No room." } }), []);
-  t.match(conditions({ stalledMs: 61_000, hungMs: 61_000 }), [
-    { code: "stuck", text: /stuck at log entry 9 for 61 s/ },
+  t.strictSame(nodeProblems({ stalledMs: 300, entryWait: { ms: 300, reason: "No room." } }), []);
+  t.match(nodeProblems({ stalledMs: 61_000, hungMs: 61_000 }), [
+    { id: "a-node-is-stuck", text: /stuck at log entry 9 for 61 s/ },
   ]);
-  t.match(conditions({ stalledMs: 61_000 }), [{ code: "behind", text: /applying one large write for 61 s/ }]);
-  t.strictSame(conditions({ lagMs: 300 }), [], "normal under load");
-  t.match(conditions({ lagMs: 30_000, appliedIndex: 2 }), [
-    { code: "behind", text: /catching up: .* entry 2\./ },
+  t.match(nodeProblems({ stalledMs: 61_000 }), [
+    { id: "a-node-is-catching-up", text: /applying one large write for 61 s/ },
   ]);
-  t.match(conditions({ entryWait: { ms: 12_000, reason: "No room." } }), [
-    { code: "log-full", text: /for 12 s\. No room\./ },
+  t.strictSame(nodeProblems({ lagMs: 300 }), [], "normal under load");
+  t.match(nodeProblems({ lagMs: 30_000, appliedIndex: 2 }), [
+    { id: "a-node-is-catching-up", text: /catching up: .* entry 2\./ },
+  ]);
+  t.match(nodeProblems({ entryWait: { ms: 12_000, reason: "No room." } }), [
+    { id: "a-log-is-full", text: /for 12 s\. No room\./ },
   ]);
   const position = { index: 7, term: 1 };
   const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
-  t.match(conditions({ snapshot }), [{ code: "behind" }]);
+  t.match(nodeProblems({ snapshot }), [{ id: "a-node-is-catching-up" }]);
   t.match(
-    conditions({ snapshot, replicaFault: "empty" }),
-    [{ code: "incomplete" }],
-    "the snapshot condition already covers it",
+    nodeProblems({ snapshot, replicaFault: "empty" }),
+    [{ id: "a-node-is-catching-up" }],
+    "the snapshot problem already covers it",
   );
 });
 
-t.test("findConditions() reports a wrong clock, which does not stop a node from taking over", async (t) => {
+t.test("findNodeProblems() reports a wrong clock, which does not stop a node from taking over", async (t) => {
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
   const reported = (offMs: number, steppedBackMs = 0, apartMs = 0) =>
-    findConditions({
+    findNodeProblems({
+      name: "name-a",
       ...{ duplicate: null, damage: null, isRejoining: false, disk, replica: null },
       time: { offMs, apartMs, steppedBackMs },
     });
   t.strictSame(reported(0), []);
   t.match(reported(-7_200_000), [
     {
-      code: "clock-off",
+      id: "a-clock-is-wrong",
       text: /clock is 2 h behind most other nodes, so this node avoids becoming the leader/,
     },
   ]);
   t.match(reported(600_000, 3_600_000), [
     { text: /10 min ahead of/ },
-    { code: "time-back", text: /1 h ahead/ },
+    { id: "a-clock-is-wrong", text: /1 h ahead/ },
   ]);
-  t.match(reported(0, 0, 3_600_000), [{ code: "clocks-apart", text: /are 1 h apart, and it is unclear/ }]);
-  const { cluster, unready } = buildStatus({
+  t.match(reported(0, 0, 3_600_000), [{ id: "a-clock-is-wrong", text: /are 1 h apart, and it is unclear/ }]);
+  const { cluster, unready, problems } = buildStatus({
     ...input([peer(B, b), peer(C, c)]),
-    conditions: reported(600_000),
+    nodeProblems: reported(600_000),
   });
-  t.match(cluster, {
-    health: /^HA: yes, 3 of 3 voters, tolerates 1 more failure$/,
-    problems: [{ text: /^This node's clock/ }],
-  });
+  t.equal(cluster.health, "degraded: 3 of 3 voters, tolerates 1 more failure");
+  t.match(problems, [{ text: /^This node's clock/ }]);
   t.equal(unready.leader, null);
 });
 
 t.test("buildStatus() names nodes that are unreachable because their cluster key differs", async (t) => {
   const keyMismatches = ["1", "2", "3", "4"].map((digit) => digit.repeat(32));
-  const { health, problems } = buildStatus({ ...input([peer(B, b), peer(C, c)]), keyMismatches }).cluster;
-  t.match(health, /^HA: yes/);
+  const { cluster, problems } = buildStatus({ ...input([peer(B, b), peer(C, c)]), keyMismatches });
+  t.match(cluster.health, /^degraded: 3 of 3 voters, tolerates 1 more failure/);
   t.match(problems, [{ text: /11111111, 22222222, 33333333 and 1 more: .* another cluster key/ }]);
 });
 
@@ -291,31 +250,27 @@ t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
     replica: { ...replica, leader: null, peers: null },
   });
   t.match(
-    describeHealth(outcast.cluster),
+    describeHealth(outcast),
     /^no quorum: 1 of 3 voters.*needs a join token.*run `trivet token create --join`/,
   );
-  t.notMatch(
-    describeHealth(outcast.cluster),
-    /recover/,
-    "the cluster is healthy, so there is nothing to recover",
-  );
+  t.notMatch(describeHealth(outcast), /recover/, "the cluster is healthy, so there is nothing to recover");
   const alone = { ...replica, voters: [a] };
-  const apart = describeHealth(buildStatus({ ...rest, keyMismatches, replica: alone }).cluster);
+  const apart = describeHealth(buildStatus({ ...rest, keyMismatches, replica: alone }));
   t.match(
     apart,
-    /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create --join`/,
+    /^degraded: 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create --join`/,
   );
   const lost = { ...replica, leader: null, peers: null };
   const strangers = ["9".repeat(32)];
-  const stranded = describeHealth(buildStatus({ ...rest, keyMismatches: strangers, replica: lost }).cluster);
+  const stranded = describeHealth(buildStatus({ ...rest, keyMismatches: strangers, replica: lost }));
   t.match(stranded, /^no quorum.* If the rest .* run `trivet recover` here, then .* run `trivet token/);
   const keys = { ...rest.keys, isProvisional: true };
-  const provisional = describeHealth(buildStatus({ ...rest, keys, replica: alone }).cluster);
+  const provisional = describeHealth(buildStatus({ ...rest, keys, replica: alone }));
   t.match(
     provisional,
     /^HA: no, 1 of 1 voter.* This node has only a provisional key.*\/etc\/credstore\/trivet-key/,
   );
-  t.strictSame(buildStatus({ ...rest, replica: alone }).cluster.problems, []);
+  t.strictSame(buildStatus({ ...rest, replica: alone }).problems, []);
 });
 
 t.test("buildStatus() reports a stuck database, and another cluster with the same name", async (t) => {
@@ -327,48 +282,48 @@ t.test("buildStatus() reports a stuck database, and another cluster with the sam
     "slow is not stuck",
   );
   const apart = buildStatus({ ...rest, clusterId: "two", replica });
-  t.match(
-    describeHealth(apart.cluster),
-    /name-b is in another cluster with the same name\. name-c is in another/,
-  );
+  t.match(describeHealth(apart), /name-b is in another cluster with the same name\..* name-c is in another/);
 });
 
 t.test("buildStatus() reports the problems of this node and of others", async (t) => {
   const [, other] = peer(B, b);
-  const extra = { conditions: ["disk-low", "from-a-later-version", 7] };
+  const extra = { problems: ["a-disk-is-nearly-full", "from-a-later-version", 7] };
   const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra } };
   const gone: Peer = { ...sick, up: false };
-  const conditions = [{ code: "damaged", text: "a bit flipped" }] as const;
-  const status = buildStatus({ ...input([[B, sick], peer(C, c)]), conditions });
-  t.strictSame(status.node.conditions, ["a bit flipped"]);
-  t.strictSame(status.cluster.problems, [
+  const nodeProblems = [own("data-is-corrupt", "a bit flipped")];
+  const status = buildStatus({ ...input([[B, sick], peer(C, c)]), nodeProblems });
+  t.equal(status.problems.length, 3);
+  t.equal(ownProblems(status).length, 1);
+  t.match(status.problems, [
+    { id: "the-cluster-accepts-no-writes" },
     { id: "data-is-corrupt", text: "a bit flipped" },
-    { id: "a-disk-is-full", text: "name-b is low on disk space." },
+    { id: "a-disk-is-nearly-full", text: "name-b is low on disk space." },
   ]);
   t.notMatch(
-    problemsIn(buildStatus(input([[B, gone], peer(C, c)])).cluster),
+    problemsIn(buildStatus(input([[B, gone], peer(C, c)])).problems),
     /disk/,
     "the earlier problems of a node that is down are not shown",
   );
-  const alone = buildStatus({ ...input([]), replica: null, conditions });
+  const alone = buildStatus({ ...input([]), replica: null, nodeProblems });
   t.match(alone.cluster.health, /^damaged: .* out of service/);
 });
 
-t.test("findConditions() reports damaged databases once, whichever part detected them", async (t) => {
+t.test("findNodeProblems() reports damaged databases once, whichever part detected them", async (t) => {
   const disk = { state: "ok", freeBytes: 1, watermarkBytes: 0 } as const;
   const error = new TrivetError("store-damaged", "a bit flipped");
   const { replica } = input([]);
   if (replica === null) throw new Error("a replica");
-  const codesOf = (damage: Damage | null) =>
-    findConditions({
+  const idsOf = (damage: Damage | null) =>
+    findNodeProblems({
+      name: "name-a",
       duplicate: null,
       damage,
       isRejoining: false,
       disk,
       replica: { ...replica, replicaFault: "damaged" },
-    }).map(({ code }) => code);
-  t.strictSame(codesOf({ error, waitsFor: "the leader" }), ["damaged"]);
-  t.strictSame(codesOf(null), ["damaged"]);
+    }).map(({ id }) => id);
+  t.strictSame(idsOf({ error, waitsFor: "the leader" }), ["data-is-corrupt"]);
+  t.strictSame(idsOf(null), ["data-is-corrupt"]);
 });
 
 t.test("a damaged page that the others cannot repair now is reported, with advice", async (t) => {
@@ -377,38 +332,53 @@ t.test("a damaged page that the others cannot repair now is reported, with advic
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
   const replicaDamage = "app.db: page 4 of 9 is not what was written";
   const damaged = { ...replica, replicaDamage };
-  const conditions = findConditions({
+  const nodeProblems = findNodeProblems({
+    name: "name-a",
     duplicate: null,
     damage: null,
     isRejoining: false,
     disk,
     replica: damaged,
   });
-  t.match(conditions, [
-    { code: "page-damaged", text: /app\.db: page 4 .* keeps serving .*Bring back the missing nodes/ },
+  t.match(nodeProblems, [
+    {
+      id: "a-database-page-is-corrupt",
+      text: /app\.db: page 4 .* keeps serving/,
+      remedy: /^Bring back the missing nodes/,
+    },
   ]);
-  const status = buildStatus({ ...rest, replica: damaged, conditions });
+  const status = buildStatus({ ...rest, replica: damaged, nodeProblems });
   t.equal(status.raft.replicaDamage, replicaDamage);
-  t.match(status.node.conditions, [/page 4/]);
+  t.match(ownProblems(status), [/page 4/]);
   t.match(formatStatus(status), [
     /^degraded/,
-    /^- name-c is unreachable/,
-    /^ {2}See \S*docs\/troubleshooting\.md#a-node-is-unreachable$/,
-    /^- Corrupt page on this node \(app\.db: page 4/,
-    /^ {2}See \S*docs\/troubleshooting\.md#data-is-corrupt$/,
+    /^warning {2}name-c is unreachable/,
+    /^ {9}Check the box's power/,
+    /^ {9}See \S*docs\/troubleshooting\.md#a-node-is-unreachable$/,
+    /^warning {2}Corrupt page on this node \(app\.db: page 4/,
+    /^ {9}Bring back the missing nodes/,
+    /^ {9}See \S*docs\/troubleshooting\.md#a-database-page-is-corrupt$/,
   ]);
   const { peers } = input([peer(B, b), peer(C, c)]);
-  const tolerated = (own: typeof conditions) =>
-    buildStatus({ ...rest, peers, replica: damaged, conditions: own }).cluster.failuresTolerated;
+  const tolerated = (found: typeof nodeProblems) =>
+    buildStatus({ ...rest, peers, replica: damaged, nodeProblems: found }).cluster.failuresTolerated;
   t.strictSame(
-    [tolerated([]), tolerated(conditions)],
+    [tolerated([]), tolerated(nodeProblems)],
     [1, 0],
     "one more failure may leave no intact replica",
   );
   const fetching = { ...damaged, replicaFault: "doubtful" } as const;
-  t.match(findConditions({ duplicate: null, damage: null, isRejoining: false, disk, replica: fetching }), [
-    { code: "page-damaged", text: /serves no data until it has downloaded a snapshot/ },
-  ]);
+  t.match(
+    findNodeProblems({
+      name: "name-a",
+      duplicate: null,
+      damage: null,
+      isRejoining: false,
+      disk,
+      replica: fetching,
+    }),
+    [{ id: "a-database-page-is-corrupt", text: /serves no data until it has downloaded a snapshot/ }],
+  );
 });
 
 t.test("buildPresence() does not announce a damaged member", async (t) => {
@@ -421,10 +391,10 @@ t.test("buildPresence() does not announce a damaged member", async (t) => {
     "a leader announces the members",
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
-  const reported = buildPresence(status, [{ code: "damaged", text: "" }], absent);
-  t.match(reported, { memberId: null, clusterId: "one", extra: { conditions: ["damaged"] } });
-  const low = buildPresence(status, [{ code: "disk-low", text: "" }]);
-  t.match(low, { memberId: a, extra: { conditions: ["disk-low"] } });
+  const reported = buildPresence(status, [own("data-is-corrupt")], absent);
+  t.match(reported, { memberId: null, clusterId: "one", extra: { problems: ["data-is-corrupt"] } });
+  const low = buildPresence(status, [own("a-disk-is-nearly-full")]);
+  t.match(low, { memberId: a, extra: { problems: ["a-disk-is-nearly-full"] } });
   t.ok(announcedFormat(low));
   t.notOk(announcedFormat(null), "a node that was never seen has none");
 });
@@ -453,7 +423,7 @@ t.test("buildStatus() reports that no broker is reachable if this node runs none
     code: "disconnected" as const,
   }));
   const healthWith = (given: Partial<StatusInput>, broker: string | null = null): string =>
-    describeHealth(buildStatus({ ...rest, node: { ...node, broker }, links, ...given }).cluster);
+    describeHealth(buildStatus({ ...rest, node: { ...node, broker }, links, ...given }));
   const why = /No broker is connected \(mqtt:\/\/site:1: refused, mqtt:\/\/site:2: refused\)/;
   t.match(healthWith({}), why);
   t.notMatch(healthWith({}), /trivet recover/, "it may be the only one that is cut off");
@@ -465,11 +435,11 @@ t.test("buildStatus() reports that no broker is reachable if this node runs none
 t.test("buildStatus() says why a read or a write would not be served here", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
   if (replica === null) throw new Error("a replica");
-  const unready = (change: Partial<ReplicaStatus>, codes: readonly ConditionCode[] = []) => {
-    const conditions = codes.map((code) => ({ code, text: "" }));
+  const unready = (change: Partial<ReplicaStatus>, ids: readonly ProblemId[] = []) => {
+    const nodeProblems = ids.map((id) => own(id));
     return buildStatus({
       ...rest,
-      conditions,
+      nodeProblems,
       replica: { ...replica, leader: b, role: "follower", ...change },
     }).unready;
   };
@@ -484,20 +454,24 @@ t.test("buildStatus() says why a read or a write would not be served here", asyn
   t.match(unready({ appliedIndex: 0 }), { store: "has no data yet" });
   t.match(unready({ lagMs: Number.POSITIVE_INFINITY }), { store: /^is catching up from log entry 9/ });
   t.match(unready({ stalledMs: 60_000, hungMs: 60_000 }), { store: "is stuck at log entry 9" });
-  t.strictSame(unready({}, ["disk-critical"]), ready, "nothing has been written since");
-  t.match(unready({ lagMs: 1 }, ["disk-critical"]), { store: /^has no free space for entries after 9$/ });
+  t.strictSame(unready({}, ["a-disk-is-full"]), ready, "nothing has been written since");
+  t.match(unready({ lagMs: 1 }, ["a-disk-is-full"]), { store: /^has no free space for entries after 9$/ });
   const entryWait = { ms: 2_000, reason: "No room." };
   t.match(unready({ lagMs: 1, entryWait }), { store: /^has no free space/ });
-  t.match(unready({ leader: a }, ["disk-low"]), {
+  t.match(unready({ leader: a }, ["a-disk-is-nearly-full"]), {
     leader: "cannot accept writes: name-a is low on disk space",
   });
-  t.match(unready({ leader: a }, ["page-damaged"]), ready, "it still serves");
-  const full = ([nodeId, { presence, ...known }]: [string, Peer], code = "disk-critical"): [string, Peer] => [
+  t.match(unready({ leader: a }, ["a-database-page-is-corrupt"]), ready, "it still serves");
+  const full = ([nodeId, { presence, ...known }]: [string, Peer], id = "a-disk-is-full"): [string, Peer] => [
     nodeId,
-    { ...known, presence: presence && { ...presence, extra: { conditions: [code] } } },
+    { ...known, presence: presence && { ...presence, extra: { problems: [id] } } },
   ];
   t.strictSame(buildStatus(input([full(peer(B, b)), peer(C, c)])).unready, ready);
-  for (const third of [full(peer(C, c)), full(peer(C, c), "disk-low"), peer(C, c, { up: false })])
+  for (const third of [
+    full(peer(C, c)),
+    full(peer(C, c), "a-disk-is-nearly-full"),
+    peer(C, c, { up: false }),
+  ])
     t.match(buildStatus(input([full(peer(B, b)), third])).unready, {
       leader: /only 1 of 3 voters can store/,
     });
@@ -546,9 +520,13 @@ t.test(
     const away = [leaderIs(B, peer(B, b, { up: false })), peer(C, c, { up: false })];
     t.match(statusWith(away), {
       raft: { role: "spare", leader: null },
+      problems: [
+        { id: "there-is-no-quorum" },
+        { text: "name-b is unreachable" },
+        { text: "name-c is unreachable" },
+      ],
       cluster: {
         health: /^no quorum: 0 of 2 voters/,
-        problems: [{ text: "name-b and name-c are unreachable" }],
         votersReachable: 0,
       },
       unready: { leader: /^is missing/, store: "has no data, and no replica is reachable" },

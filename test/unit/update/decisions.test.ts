@@ -6,6 +6,7 @@ import { load } from "js-yaml";
 import { t } from "tap";
 import { optionalTimeWindow } from "../../../agent/core/config/setting-kind.ts";
 import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import { createProblem } from "../../../agent/core/membership/view/problems.ts";
 import { withSoftware } from "../../../agent/head-office/fleet/build-artifact.ts";
 import { prepareRollout } from "../../../agent/head-office/fleet/rollout.ts";
 import {
@@ -252,13 +253,12 @@ t.test(
     const failed = { ...first, state: withFailure(first.state, { release, node: "n1", why: "no port." }) };
     t.strictSame(planRestart(failed), {
       ...{ candidates: [], isQueued: false },
-      notes: [
-        {
-          what: "settings",
-          node: "n1",
-          is: "failed",
-          why: "https: no port. To try again, set restart-attempt: 2",
-        },
+      problems: [
+        createProblem(
+          "a-change-has-failed",
+          "settings",
+          "settings on n1 failed: https: no port. To try again, set restart-attempt: 2",
+        ),
       ],
     });
     t.ok(planRestart({ ...failed, attempt: 2 }).isQueued);

@@ -6,6 +6,7 @@ import {
   checkReadiness,
   RAFT_ROLES,
 } from "../../membership/view/agent-status.ts";
+import { SEVERITIES } from "../../membership/view/problem-kinds.ts";
 import type { Services } from "../../membership/view/service.ts";
 import type { RouteContext } from "./route-context.ts";
 
@@ -52,7 +53,7 @@ export function formatMetrics(figures: AgentFigures): string {
 }
 
 function describeCluster(text: MetricsText, { status, score }: AgentFigures): void {
-  const { version, cluster, node } = status;
+  const { version, cluster, problems } = status;
   // Labels: version
   text.gauge("trivet_build_info", "Agent version, in the version label.", [[{ version }, 1]]);
   text.gauge(
@@ -60,7 +61,15 @@ function describeCluster(text: MetricsText, { status, score }: AgentFigures): vo
     "1 if this node is ready to serve database requests.",
     Number(checkReadiness(status).isReady),
   );
-  text.gauge("trivet_node_conditions", "Number of active problems on this node.", node.conditions.length);
+  // Labels: severity
+  text.gauge(
+    "trivet_problems",
+    "Number of the site's problems that `trivet status` lists on this node. The severity is critical, warning or notice.",
+    SEVERITIES.map((severity) => [
+      { severity },
+      problems.filter((each) => each.severity === severity).length,
+    ]),
+  );
   text.gauge("trivet_cluster_voters", "Number of voters in the cluster.", cluster.voters);
   text.gauge("trivet_cluster_voters_reachable", "Number of reachable voters.", cluster.votersReachable);
   text.gauge(

@@ -33,7 +33,7 @@ export function listNodes(status: AgentStatus, request: ApiRequest): object {
 export function findLeader(status: AgentStatus, request: ApiRequest): RqliteNode {
   const leader = status.members.find(({ nodeId }) => nodeId === status.raft.leader?.nodeId);
   if (leader === undefined)
-    throw new TrivetError("no-leader", `There is no leader. Status: ${describeHealth(status.cluster)}`);
+    throw new TrivetError("no-leader", `There is no leader. Status: ${describeHealth(status)}`);
   return toNode(leader, request, status);
 }
 

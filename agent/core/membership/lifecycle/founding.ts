@@ -12,7 +12,7 @@ import { requestJoin } from "../controller/join.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 import { byNodeId, chooseFounder, type FoundingIntent, type Newcomer, parseNewcomer } from "../founders.ts";
 import { clustersWithLeader } from "../leader-requests.ts";
-import { announcedConditions } from "../view/conditions.ts";
+import { announcedProblems } from "../view/node-problems.ts";
 
 /** A newcomer sends this to any member, to ask whether the cluster's configuration includes the newcomer. The body is its member ID. */
 const WHICH_CLUSTER = "cluster/which";
@@ -109,7 +109,7 @@ class Founding {
     if (members.length > 0) return this.#queryMembers(members);
 
     // Agents that share an identity neither found nor join a cluster, so do not wait for them.
-    const others = up.filter((peer) => !announcedConditions(peer).includes("identity-shared"));
+    const others = up.filter((peer) => !announcedProblems(peer).includes("two-agents-share-an-identity"));
     const self = { nodeId, memberId, ...this.#options.intent() };
     const { expect } = self;
     const newcomers = [self, ...others.flatMap(parseNewcomer).sort(byNodeId)];

@@ -25,7 +25,7 @@ import { controlMembership } from "../controller/membership-controller.ts";
 import { confirmQuorum, handleRejoinRequests } from "../data/open-storage.ts";
 import { allMembers, findIncarnations, isAmong } from "../member-sets.ts";
 import { isAutomaticWrite, isInternalWrite } from "../own-kinds.ts";
-import type { ClockState, ExceededQuota } from "../view/conditions.ts";
+import type { ClockState, ExceededQuota } from "../view/node-problems.ts";
 import { announcedResources, peersIn } from "../view/presence.ts";
 import { ClockWatch } from "./clock-watch.ts";
 import { upgradeFormatWhenAgreed } from "./cluster-format.ts";

@@ -21,9 +21,10 @@ import { takeLead } from "../controller/membership-controller.ts";
 import type { Damage } from "../data/open-storage.ts";
 import { allMembers, findIncarnations } from "../member-sets.ts";
 import type { AgentScore, AgentStatus } from "../view/agent-status.ts";
-import { type Condition, findConditions } from "../view/conditions.ts";
 import { describeHealth } from "../view/health.ts";
+import { findNodeProblems } from "../view/node-problems.ts";
 import { announcedResources, buildPresence } from "../view/presence.ts";
+import type { Problem } from "../view/problems.ts";
 import type { Services } from "../view/service.ts";
 import { buildStatus } from "../view/status.ts";
 import type { Member } from "./member.ts";
@@ -120,8 +121,17 @@ export class Membership {
     return damage === null ? member : null;
   }
 
-  /** Builds the status from local knowledge, without waiting. */
-  status(conditions = this.#conditions()): AgentStatus {
+  /** Builds the status from local knowledge, without waiting. It lacks the services' problems, because the services need it to find those. */
+  status(): AgentStatus {
+    return this.#buildStatus(this.#nodeProblems(), []);
+  }
+
+  /** Like `status`, with the problems of all services. This is the status that people and monitoring tools get. */
+  fullStatus(): AgentStatus {
+    return this.#buildStatus(this.#nodeProblems(), this.#options.services.problems());
+  }
+
+  #buildStatus(nodeProblems: readonly Problem[], serviceProblems: readonly Problem[]): AgentStatus {
     const { node, clusterName, expect, data, bus, services } = this.#options;
     return buildStatus({
       node: { ...node, ...services.urls },
@@ -131,7 +141,8 @@ export class Membership {
       clusterId: data.clusterId,
       expect,
       size: this.#present?.openCluster?.size ?? announcedSize(bus.peers(), data.clusterId),
-      conditions,
+      nodeProblems,
+      serviceProblems,
       etcdSize: this.#lifecycle.member?.etcdSize,
       replica: this.#present?.replica.status() ?? null,
       peers: bus.peers(),
@@ -305,11 +316,7 @@ export class Membership {
     await this.#waiters.until(
       () => this.#lifecycle.member !== null,
       deadline.remainingMs,
-      () =>
-        new TrivetError(
-          "no-leader",
-          `The request was not executed: ${describeHealth(this.status().cluster)}`,
-        ),
+      () => new TrivetError("no-leader", `The request was not executed: ${describeHealth(this.status())}`),
     );
     const { servers } = this.#lifecycle;
     if (servers === null) throw stopping();
@@ -346,12 +353,12 @@ export class Membership {
   }
 
   /** Builds the status, passes it to the services, and announces this node's presence. */
-  #announce({ conditions, ...announced } = this.#ownState()): void {
+  #announce({ nodeProblems, ...announced } = this.#ownState()): void {
     const { bus, services } = this.#options;
-    const status = this.status(conditions);
+    const status = this.#buildStatus(nodeProblems, services.problems());
     this.#hasLeader = status.raft.leader !== null;
-    services.onStatus(status, conditions);
-    bus.announce(buildPresence(status, conditions, announced));
+    services.onStatus(status);
+    bus.announce(buildPresence(status, nodeProblems, announced));
   }
 
   #ownState() {
@@ -364,14 +371,15 @@ export class Membership {
       banned: keys.ring.revoked,
       founding: this.#lifecycle.foundingIntent,
       services: services.presence(),
-      conditions: this.#conditions(),
+      nodeProblems: this.#nodeProblems(),
     };
   }
 
-  #conditions(): readonly Condition[] {
-    const { data, diskWatch, bus, services } = this.#options;
+  #nodeProblems(): readonly Problem[] {
+    const { node, data, diskWatch, bus, services } = this.#options;
     const { member, damage } = this.#lifecycle;
-    const own = findConditions({
+    const own = findNodeProblems({
+      name: node.name,
       duplicate: bus.duplicate,
       damage,
       isRejoining: data.isRejoining,
@@ -380,7 +388,7 @@ export class Membership {
       time: member?.time ?? null,
       exceededQuota: member?.exceededQuota ?? null,
     });
-    return [...own, ...services.conditions()];
+    return [...own, ...services.nodeProblems(node.name)];
   }
 }
 

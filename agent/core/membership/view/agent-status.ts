@@ -6,6 +6,8 @@ import type { Problem } from "./problems.ts";
 /** The response of `/status`. It is built from local knowledge, so it never waits for the cluster. */
 export interface AgentStatus {
   readonly version: string;
+  /** The problems of the site, worst first. Clients judge its health by these alone. */
+  readonly problems: readonly Problem[];
   readonly node: {
     readonly id: string;
     readonly name: string;
@@ -19,17 +21,13 @@ export interface AgentStatus {
     readonly etcd: string | null;
     /** URL of the embedded broker; null if off. */
     readonly broker: string | null;
-    /** This node's problems and their remedies, one per entry; empty if there are none. */
-    readonly conditions: readonly string[];
   };
   readonly cluster: {
     readonly name: string;
     /** Null until the node belongs to a cluster. */
     readonly id: string | null;
-    /** A one-line summary, such as "HA: yes, 3 of 3 voters, tolerates 1 more failure". */
+    /** A one-line summary that shows the worst severity, such as "HA: yes, 3 of 3 voters, tolerates 1 more failure". */
     readonly health: string;
-    /** The cluster's problems and their remedies. Includes `node.conditions`. */
-    readonly problems: readonly Problem[];
     /** During a membership change there are two voter sets. `voters` and `votersReachable` then describe the less healthy set. */
     readonly voters: number;
     readonly votersReachable: number;

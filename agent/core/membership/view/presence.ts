@@ -14,7 +14,8 @@ import type { FoundingIntent } from "../founders.ts";
 import { announcedLeaders } from "../leader-requests.ts";
 import { isAmong, type Members, type PresentMembers } from "../member-sets.ts";
 import type { AgentStatus, MemberStatus } from "./agent-status.ts";
-import { announcedConditions, type Condition, mayStandIn } from "./conditions.ts";
+import { announcedProblems, mayStandIn } from "./node-problems.ts";
+import type { Problem } from "./problems.ts";
 
 interface PresenceExtras {
   readonly placement: ScoreNote | null;
@@ -62,10 +63,10 @@ export function announcedResources(peers: Iterable<Peer>, clusterId: string | nu
 /** Builds the presence that this node announces. */
 export function buildPresence(
   { version, node, cluster: { id: clusterId }, raft, members }: AgentStatus,
-  conditions: readonly Condition[],
+  nodeProblems: readonly Problem[],
   announced: PresenceExtras = { placement: null, cluster: null, keys: null },
 ): PresenceBody {
-  const codes = conditions.map(({ code }) => code);
+  const problems = [...new Set(nodeProblems.map(({ id }) => id))];
   const { placement, cluster, isAbsent = false, keys, banned = [], founding, services } = announced;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const extra = {
@@ -74,7 +75,7 @@ export function buildPresence(
     sqlMemoryBytes: SQL_MEMORY_BYTES,
     ...(node.https && { https: node.https }),
     ...(node.etcd && { etcd: node.etcd }),
-    ...(codes.length > 0 && { conditions: codes }),
+    ...(problems.length > 0 && { problems }),
     ...(silent.length > 0 && { silent }),
     ...(placement && { placement }),
     ...(cluster && { cluster }),
@@ -179,7 +180,7 @@ export function replicaHolders(peers: Peers, clusterId: string, nodeId: string):
     .sort((one, other) => (sortKeyOf(one) < sortKeyOf(other) ? -1 : 1))
     .map((peer) => ({
       nodeId: peer.nodeId,
-      isSound: peer.presence.raft.leader != null && mayStandIn(announcedConditions(peer)),
+      isSound: peer.presence.raft.leader != null && mayStandIn(announcedProblems(peer)),
     }));
 }
 

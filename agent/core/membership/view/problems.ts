@@ -1,75 +1,70 @@
-import type { ConditionCode } from "./conditions.ts";
+import {
+  PROBLEM_KINDS,
+  type ProblemId,
+  type ProblemKind,
+  SEVERITIES,
+  type Severity,
+} from "./problem-kinds.ts";
 
-/** The kinds of problems. Each id is the anchor of an entry in docs/troubleshooting.md. Scripts rely on the ids, so they never change. */
-export const PROBLEM_IDS = [
-  "the-cluster-is-not-ready",
-  "a-node-is-unreachable",
-  "there-is-no-quorum",
-  "too-few-nodes-vote",
-  "a-node-is-catching-up",
-  "a-node-is-stuck",
-  "a-node-has-no-cluster-key",
-  "nodes-use-different-keys",
-  "there-are-two-clusters",
-  "a-node-was-removed",
-  "two-agents-share-an-identity",
-  "a-disk-is-full",
-  "a-disk-is-failing",
-  "a-disk-is-slow",
-  "data-is-corrupt",
-  "logs-conflict",
-  "a-backup-fails",
-  "the-etcd-quota-is-exceeded",
-  "the-agent-does-not-respond",
-  "the-settings-are-invalid",
-  "a-key-file-is-corrupt-or-exposed",
-  "a-clock-is-wrong",
-  "a-broker-is-unreachable-or-slow",
-  "multicast-is-blocked",
-  "the-kernel-cannot-run-kubernetes",
-  "kubernetes-is-not-healthy",
-  "kubernetes-needs-a-setup-step",
-  "failover-does-not-work",
-  "the-stream-misses-changes",
-  "devices-reach-a-limit",
-  "head-office-is-unreachable",
-  "a-change-is-not-applied",
-  "the-fleets-broker-fails-a-check",
-] as const;
-export type ProblemId = (typeof PROBLEM_IDS)[number];
+/**
+ * The agent decides what is wrong, and how bad it is. It puts everything into one list of problems. The commands, the dashboard, the metrics
+ * and head office only display that list, and never judge a site by other fields or by the wording of a text.
+ */
 
 export interface Problem {
   readonly id: ProblemId;
-  /** One line for the user. Its wording may change in any release. */
+  readonly severity: Severity;
+  /** What has the problem: a box's name, or a part of the site such as `cluster`, `kubernetes` or `software/till`. */
+  readonly subject: string;
+  /** One line that says what is wrong, and names the subject. Its wording may change in any release. */
   readonly text: string;
+  /** One line that says what to do. */
+  readonly remedy: string;
+  /** Identifies the documents that the problem concerns: the `hashDocument` of a refused one, or the `etag` of those that failed. */
+  readonly digest?: string | undefined;
 }
 
-export const CONDITION_PROBLEMS: Readonly<Record<ConditionCode, ProblemId>> = {
-  "identity-shared": "two-agents-share-an-identity",
-  damaged: "data-is-corrupt",
-  rejoining: "data-is-corrupt",
-  "disk-low": "a-disk-is-full",
-  "disk-critical": "a-disk-is-full",
-  diverged: "data-is-corrupt",
-  forked: "logs-conflict",
-  incomplete: "a-node-is-catching-up",
-  behind: "a-node-is-catching-up",
-  "page-damaged": "data-is-corrupt",
-  "no-snapshot-space": "a-disk-is-full",
-  stuck: "a-node-is-stuck",
-  "log-full": "a-node-is-stuck",
-  "clock-off": "a-clock-is-wrong",
-  "clocks-apart": "a-clock-is-wrong",
-  "time-back": "a-clock-is-wrong",
-  "backup-failed": "a-backup-fails",
-  "etcd-full": "the-etcd-quota-is-exceeded",
-};
-
-export function problemsOf(id: ProblemId, texts: readonly string[] = []): Problem[] {
-  return texts.map((text) => ({ id, text }));
+export function kindOf(id: ProblemId): ProblemKind {
+  return PROBLEM_KINDS[id];
 }
 
-/** Returns the address of a problem's entry, or of the whole page if `id` is null. `docs` is the directory that holds the documentation. */
-export function entryOf(id: ProblemId | null, docs = "docs"): string {
-  return `${docs}/troubleshooting.md${id === null ? "" : `#${id}`}`;
+/** Pass a `remedy` if you know a more precise one than the kind's. It is for someone at the box. */
+export function createProblem(
+  id: ProblemId,
+  subject: string,
+  text: string,
+  remedy = kindOf(id).remedy,
+): Problem {
+  return { id, severity: kindOf(id).severity, subject, text, remedy };
+}
+
+/** Returns the problem with a remedy that works from the operator's desk. */
+export function atDesk(problem: Omit<Problem, "remedy">, site: string): Problem {
+  const { remedy, deskRemedy = remedy } = kindOf(problem.id);
+  return { ...problem, remedy: deskRemedy.replaceAll("SITE", site) };
+}
+
+/** Sorts by severity, and otherwise keeps the order. Drops repeated problems, because several boxes may report the same one. */
+export function worstFirst<T extends Omit<Problem, "remedy">>(problems: readonly T[]): T[] {
+  const distinct = new Map(problems.map((each) => [`${each.id} ${each.text} ${each.digest}`, each]));
+  const rankOf = ({ severity }: T): number => SEVERITIES.indexOf(severity);
+  return [...distinct.values()].sort((one, other) => rankOf(one) - rankOf(other));
+}
+
+export function worstSeverity(problems: readonly Pick<Problem, "severity">[]): Severity | "none" {
+  return SEVERITIES.find((each) => problems.some(({ severity }) => severity === each)) ?? "none";
+}
+
+export function needsAttention({ severity }: Pick<Problem, "severity">): boolean {
+  return severity !== "notice";
+}
+
+/** Returns the text and the remedy as one paragraph. */
+export function describeProblem({ text, remedy }: Problem): string {
+  return `${text} ${remedy}`;
+}
+
+/** Returns the address of a problem's entry. `docs` is the directory that holds the documentation. */
+export function entryOf(id: ProblemId, docs = "docs"): string {
+  return `${docs}/troubleshooting.md#${id}`;
 }

@@ -1,7 +1,7 @@
 import type { MetricsText } from "../../../platform/metrics-text.ts";
 import type { Role } from "../../security/access-tokens.ts";
 import type { AgentStatus } from "./agent-status.ts";
-import type { Condition } from "./conditions.ts";
+import type { Problem } from "./problems.ts";
 
 /**
  * An optional part of the agent, such as fleet, failover or Kubernetes, which the core knows only through this interface. A service
@@ -16,12 +16,12 @@ export interface Service {
   status?(): object | null;
   /** Adds the service's metrics to `/metrics`. */
   metrics?(text: MetricsText): void;
-  /** The service's problems on this node. They are shown and announced together with the node's other conditions. */
-  conditions?(): readonly Condition[];
-  /** Problems anywhere in the site, one sentence each. They are reported to the fleet's operator. */
-  problems?(): readonly string[];
-  /** Receives this node's status and conditions within a second of a change in the cluster, and otherwise every 5 seconds. */
-  onStatus?(status: AgentStatus, conditions: readonly Condition[]): void;
+  /** The problems that only this node can see. `node` is its name. The others learn their ids, so their kinds need a `summary`. */
+  nodeProblems?(node: string): readonly Problem[];
+  /** The service's problems anywhere in the site. Head office gets a report whenever a text changes, so avoid figures that keep changing. */
+  problems?(): readonly Problem[];
+  /** Receives this node's full status within a second of a change in the cluster, and otherwise every 5 seconds. */
+  onStatus?(status: AgentStatus): void;
   /** Wraps this node's departure from the cluster. The service must either call `leave`, or reject to prevent the departure. */
   leaveWith?(leave: () => Promise<void>): Promise<void>;
   readonly routes?: readonly ServiceRoute[];
@@ -75,16 +75,16 @@ export class Services {
     for (const service of this.#all) service.metrics?.(text);
   }
 
-  conditions(): readonly Condition[] {
-    return this.#all.flatMap((service) => service.conditions?.() ?? []);
+  nodeProblems(node: string): readonly Problem[] {
+    return this.#all.flatMap((service) => service.nodeProblems?.(node) ?? []);
   }
 
-  problems(): readonly string[] {
+  problems(): readonly Problem[] {
     return this.#all.flatMap((service) => service.problems?.() ?? []);
   }
 
-  onStatus(status: AgentStatus, conditions: readonly Condition[]): void {
-    for (const service of this.#all) service.onStatus?.(status, conditions);
+  onStatus(status: AgentStatus): void {
+    for (const service of this.#all) service.onStatus?.(status);
   }
 
   /** Calls `leave` inside every service's `leaveWith`. The service added last is outermost: it prepares first and cleans up last. */

@@ -1,31 +1,25 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { LinkStatus } from "../../bus/open-broker-client.ts";
+import { describeTime } from "../../placement/plan/explain.ts";
 import { isHung, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
-import { NO_CLUSTER_KEY } from "../../security/keys/key-manager.ts";
 import { isOfAnotherCluster } from "../cluster-merge.ts";
 import { chooseFounder, parseNewcomer } from "../founders.ts";
 import { allMembers } from "../member-sets.ts";
-import type { AgentStatus, MemberStatus } from "./agent-status.ts";
-import {
-  announcedConditions,
-  CONDITIONS,
-  type Condition,
-  type ConditionCode,
-  mayStandIn,
-} from "./conditions.ts";
+import type { AgentStatus, MemberStatus, Unready } from "./agent-status.ts";
 import {
   assessHealth,
-  BANNED,
-  describeCutOff,
   describeKeyMismatches,
-  describeRemoved,
+  findCutOff,
   findObstacles,
+  findRemoval,
   type Health,
   HOW_TO_JOIN,
   HOW_TO_MOVE,
+  headlineOf,
 } from "./health.ts";
+import { announcedProblems, mayStandIn, summarize } from "./node-problems.ts";
 import { hostOf } from "./node-summaries.ts";
 import {
   announcedMembers,
@@ -35,7 +29,8 @@ import {
   replicaHolders,
   routeReads,
 } from "./presence.ts";
-import { CONDITION_PROBLEMS, type Problem, type ProblemId, problemsOf } from "./problems.ts";
+import type { ProblemId } from "./problem-kinds.ts";
+import { createProblem, type Problem, worstFirst } from "./problems.ts";
 
 export interface StatusInput {
   readonly node: Pick<AgentStatus["node"], "name" | "api" | "https" | "etcd" | "broker"> & {
@@ -48,7 +43,10 @@ export interface StatusInput {
   readonly expect: number;
   /** The number of nodes in the cluster according to its leader, or 0 if unknown. */
   readonly size: number;
-  readonly conditions: readonly Condition[];
+  /** This node's own problems, which it announces to the others. */
+  readonly nodeProblems: readonly Problem[];
+  /** See `Service.problems`. */
+  readonly serviceProblems: readonly Problem[];
   /** The sizes of the etcd key space and of its database file. */
   readonly etcdSize?: { readonly bytes: number; readonly fileBytes: number } | undefined;
   /** Null until the node is a member of a cluster. */
@@ -81,22 +79,38 @@ export function buildStatus(known: StatusInput): AgentStatus {
   const members = membersStatus(input);
   const { replica } = input;
   const health = announced === null ? clusterHealth(input, members) : votersHealth(input, announced, members);
-  const suffix = announced === null ? "" : "; this node holds no data and forwards requests";
-  const problems = clusterProblems(input, health, members);
-  const cluster = { ...health, health: health.health + suffix, problems };
   const leader = leaderStatus(replica?.leader ?? null, members);
+  const unready = findObstacles({
+    replica,
+    reads: routeReads({
+      isMember: isInConfiguration,
+      replicaFault: replica?.replicaFault ?? null,
+      othersHaveReplica: holders.some(({ isSound }) => isSound),
+    }),
+    problems: problemsAt(input, input.identity.id),
+    leader: leader && { name: leader.name, problems: problemsAt(input, leader.nodeId) },
+    voters: members
+      .filter(({ memberId }) => replica?.voters.includes(memberId))
+      .map(({ nodeId, reachable }) => (reachable ? problemsAt(input, nodeId) : null)),
+    outage: health.outage,
+  });
+  const problems = listProblems(input, health, members, unready);
+  const summary = [
+    headlineOf(health, problems),
+    ...(health.voters > 0 && replica?.outgoing.length ? ["a membership change is in progress"] : []),
+    ...(announced === null ? [] : ["this node holds no data and forwards requests"]),
+  ];
   return {
     version,
-    node: {
-      ...input.identity,
-      ...node,
-      uptimeMs: Math.round(input.uptimeMs),
-      conditions: input.conditions.map(({ text }) => text),
-    },
+    problems,
+    node: { ...input.identity, ...node, uptimeMs: Math.round(input.uptimeMs) },
     cluster: {
       name: input.clusterName,
       id: input.clusterId,
-      ...cluster,
+      health: summary.join("; "),
+      voters: health.voters,
+      votersReachable: health.votersReachable,
+      failuresTolerated: health.failuresTolerated,
       placement: input.decision,
       keys: input.keys,
     },
@@ -118,76 +132,109 @@ export function buildStatus(known: StatusInput): AgentStatus {
     },
     etcd: {
       ...(input.etcdSize ?? { bytes: 0, fileBytes: 0 }),
-      isFull: leader !== null && conditionsAt(input, leader.nodeId).includes("etcd-full"),
+      isFull: leader !== null && problemsAt(input, leader.nodeId).includes("the-etcd-quota-is-exceeded"),
     },
-    unready: findObstacles({
-      replica,
-      reads: routeReads({
-        isMember: isInConfiguration,
-        replicaFault: replica?.replicaFault ?? null,
-        othersHaveReplica: holders.some(({ isSound }) => isSound),
-      }),
-      conditions: input.conditions.map(({ code }) => code),
-      leader: leader && { name: leader.name, conditions: conditionsAt(input, leader.nodeId) },
-      voters: members
-        .filter(({ memberId }) => replica?.voters.includes(memberId))
-        .map(({ nodeId, reachable }) => (reachable ? conditionsAt(input, nodeId) : null)),
-      health: cluster.health,
-    }),
+    unready,
     members,
     links: input.links,
   };
 }
 
-/** Returns the problems in `health`, followed by those that do not depend on the number of voters. */
-function clusterProblems(
+const REMOVED = "This node was removed from its cluster, so the others ignore it.";
+const NO_KEY = "This node has only a provisional key, so it cannot join other boxes.";
+
+function listProblems(
+  input: StatusInput,
+  health: Health,
+  members: readonly MemberStatus[],
+  unready: Unready,
+): readonly Problem[] {
+  if (isBanned(input.peers.values(), input.identity.id))
+    return [createProblem("a-node-was-removed", "cluster", REMOVED)];
+  const announced = [...input.peers.values()].flatMap((peer) =>
+    announcedProblems(peer).map((id) =>
+      createProblem(id, peerName(peer), `${summarize(peerName(peer), id)}.`),
+    ),
+  );
+  const noWrites = input.replica?.leader ? `The leader ${unready.leader}.` : "There is no leader.";
+  return worstFirst([
+    ...(health.failuresTolerated >= 0 && unready.leader !== null
+      ? [createProblem("the-cluster-accepts-no-writes", "cluster", noWrites)]
+      : []),
+    ...(health.voters > 0 ? findUnreachable(input, members) : []),
+    ...health.problems,
+    ...input.nodeProblems,
+    ...announced,
+    ...findStrangers(input, health, members),
+    ...(input.keys.isProvisional ? [createProblem("a-node-has-no-cluster-key", "cluster", NO_KEY)] : []),
+    ...input.serviceProblems,
+  ]);
+}
+
+/** Also finds the nodes that hold no data, such as a dead box that another has replaced. They count until someone removes them. */
+function findUnreachable(input: StatusInput, members: readonly MemberStatus[]): readonly Problem[] {
+  const { identity, clusterId, peers, names } = input;
+  const isSpareDown = (nodeId: string): boolean => {
+    if (nodeId === identity.id || members.some((member) => member.nodeId === nodeId)) return false;
+    const peer = peers.get(nodeId);
+    return !peer?.up || peer.presence?.clusterId !== clusterId;
+  };
+  const spares = [...names].flatMap(([nodeId, name]) => (isSpareDown(nodeId) ? [{ nodeId, name }] : []));
+  return [...members.filter(({ reachable }) => !reachable), ...spares].map((node) => {
+    const awayMs = absenceMs(input, node.nodeId);
+    const since = awayMs < 1_000 ? "" : ` (for ${describeTime(awayMs)})`;
+    return createProblem("a-node-is-unreachable", nameOf(node), `${nameOf(node)} is unreachable${since}.`);
+  });
+}
+
+/** Finds the nodes nearby that are in another cluster with the same name, or use another cluster key. */
+function findStrangers(
   input: StatusInput,
   health: Health,
   members: readonly MemberStatus[],
 ): readonly Problem[] {
-  if (isBanned(input.peers.values(), input.identity.id)) return [{ id: "a-node-was-removed", text: BANNED }];
-  const problems = [...health.problems];
-  const add = (id: ProblemId, ...texts: readonly string[]) => problems.push(...problemsOf(id, texts));
-  for (const { code, text } of input.conditions) add(CONDITION_PROBLEMS[code], text);
-  for (const peer of input.peers.values()) {
-    const name = peer.presence?.name || peer.nodeId.slice(0, 8);
-    for (const code of conditionsAt(input, peer.nodeId))
-      add(CONDITION_PROBLEMS[code], `${name} ${CONDITIONS[code]}.`);
-  }
-  const strangers = [...input.peers.values()].filter((peer) => isOfAnotherCluster(peer, input.clusterId));
-  for (const { nodeId, presence } of strangers) {
-    add(
-      "there-are-two-clusters",
-      `${presence?.name || nodeId.slice(0, 8)} is in another cluster with the same name.`,
-    );
-  }
-  if (input.keyMismatches.length > 0)
-    add("nodes-use-different-keys", describeKeyMismatches(input.keyMismatches));
-  const hasOthers = strangers.length > 0 || input.keyMismatches.length > 0;
-  if (members.length === 1 && hasOthers) add("there-are-two-clusters", ...HOW_TO_JOIN);
+  const { peers, clusterId, keyMismatches } = input;
   // If a member uses another key, the cluster may be healthy and may have removed this node. Do not advise a recovery in that case.
-  const mayBeRemoved = input.keyMismatches.some((nodeId) =>
-    members.some((member) => member.nodeId === nodeId),
-  );
+  const mayBeRemoved = members.some(({ nodeId }) => keyMismatches.includes(nodeId));
   const isStranded = members.length > 1 && health.failuresTolerated < 0 && !mayBeRemoved;
-  if (isStranded && hasOthers) add("there-are-two-clusters", ...HOW_TO_MOVE);
-  if (input.keys.isProvisional) add("a-node-has-no-cluster-key", NO_CLUSTER_KEY);
-  return [...new Map(problems.map((problem) => [problem.text, problem])).values()];
+  const remedy = members.length === 1 ? HOW_TO_JOIN : isStranded ? HOW_TO_MOVE : undefined;
+  const problems = [...peers.values()]
+    .filter((peer) => isOfAnotherCluster(peer, clusterId))
+    .map(peerName)
+    .map((name) =>
+      createProblem(
+        "there-are-two-clusters",
+        name,
+        `${name} is in another cluster with the same name.`,
+        remedy,
+      ),
+    );
+  if (keyMismatches.length > 0)
+    problems.push(
+      createProblem("nodes-use-different-keys", "cluster", describeKeyMismatches(keyMismatches), remedy),
+    );
+  return problems;
 }
 
 function clusterHealth(input: StatusInput, members: readonly MemberStatus[]): Health {
   const { replica } = input;
   if (replica === null || !knowsMembers(replica)) {
-    const isDamaged = input.conditions.some(({ code }) => code === "damaged");
-    const cutOff = describeCutOff(input.node.broker, input.links) ?? describeRemoved(input.keyMismatches);
-    const health = isDamaged
+    const isDamaged = input.nodeProblems.some(({ id }) => id === "data-is-corrupt");
+    const cutOff = findCutOff(input.node.broker, input.links) ?? findRemoval(input.keyMismatches);
+    const outage = isDamaged
       ? "damaged: this node's data is corrupt, so the node is out of service"
       : input.clusterId === null
         ? `waiting: ${describeFounding(input)}`
         : replica === null || replica.leader === null
           ? "waiting: this node has joined a cluster but has not reached a leader yet"
           : "waiting: this node is downloading the data from its cluster";
-    return { health, problems: cutOff ?? [], voters: 0, votersReachable: 0, failuresTolerated: -1 };
+    const problem = createProblem(
+      "the-cluster-is-not-ready",
+      "cluster",
+      "This node cannot serve requests yet.",
+    );
+    const problems = [problem, ...(cutOff ? [cutOff] : [])];
+    return { outage, problems, voters: 0, votersReachable: 0, failuresTolerated: -1 };
   }
   return votersHealth(input, replica, members);
 }
@@ -215,29 +262,27 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
     const mismatches = input.keyMismatches.filter((nodeId) =>
       unreachable.some((voter) => voter.nodeId === nodeId),
     );
-    const conditions = reachable.map(({ nodeId }) => conditionsAt(input, nodeId));
+    const problems = reachable.map(({ nodeId }) => problemsAt(input, nodeId));
     return assessHealth({
       nodes: Math.max(input.size, members.length),
-      reachable: reachable.map(nameOf),
-      impaired: conditions.filter((codes) => !mayStandIn(codes)).length,
-      forked: conditions.filter((codes) => codes.includes("forked")).length,
-      unreachable: unreachable.map(nameOf),
-      unreachableMs: Math.min(...unreachable.map((voter) => absenceMs(input, voter.nodeId))),
+      voters: voters.length,
+      votersReachable: reachable.length,
+      impaired: problems.filter((ids) => !mayStandIn(ids)).length,
+      forked: problems.filter((ids) => ids.includes("logs-conflict")).length,
       hasLeader: replica.leader !== null,
-      isFull: replica.leader !== null && isFull(conditionsAt(input, nodeIdOf(replica.leader))),
-      cutOff: describeCutOff(input.node.broker, input.links) ?? describeRemoved(mismatches),
+      isFull: replica.leader !== null && isFull(problemsAt(input, nodeIdOf(replica.leader))),
+      cutOff: findCutOff(input.node.broker, input.links) ?? findRemoval(mismatches),
     });
   };
   const next = healthOfSet(replica.voters);
   if (replica.outgoing.length === 0) return next;
   // During a membership change, every decision needs a quorum of both voter sets, so report the less healthy one.
   const before = healthOfSet(replica.outgoing);
-  const worse = before.failuresTolerated < next.failuresTolerated ? before : next;
-  return { ...worse, health: `${worse.health}; a membership change is in progress` };
+  return before.failuresTolerated < next.failuresTolerated ? before : next;
 }
 
-function isFull(codes: readonly ConditionCode[]): boolean {
-  return codes.includes("disk-low") || codes.includes("disk-critical");
+function isFull(ids: readonly ProblemId[]): boolean {
+  return ids.includes("a-disk-is-nearly-full") || ids.includes("a-disk-is-full");
 }
 
 /** Returns how long a node has been unreachable. For a node that this node has never seen, that is at least this node's uptime. */
@@ -252,17 +297,18 @@ function knowsMembers(replica: ReplicaStatus): boolean {
   return members.includes(memberId) && (leader === null || members.includes(leader));
 }
 
-function conditionsAt(
-  { identity, conditions, peers }: StatusInput,
-  nodeId: string,
-): readonly ConditionCode[] {
-  if (nodeId === identity.id) return conditions.map(({ code }) => code);
+function problemsAt({ identity, nodeProblems, peers }: StatusInput, nodeId: string): readonly ProblemId[] {
+  if (nodeId === identity.id) return nodeProblems.map(({ id }) => id);
   const peer = peers.get(nodeId);
-  return peer === undefined ? [] : announcedConditions(peer);
+  return peer === undefined ? [] : announcedProblems(peer);
 }
 
-function nameOf({ name, nodeId }: MemberStatus): string {
+function nameOf({ name, nodeId }: Pick<MemberStatus, "name" | "nodeId">): string {
   return name || nodeId.slice(0, 8);
+}
+
+function peerName({ nodeId, presence }: Peer): string {
+  return nameOf({ nodeId, name: presence?.name ?? "" });
 }
 
 /** True if the member no longer responds to the leader. The leader announces silent members, since it detects them long before the bus. */

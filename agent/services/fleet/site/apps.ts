@@ -1,13 +1,14 @@
 import { chmod, mkdir, readdir, readFile, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import type { ObjectMirror } from "../../../core/replica/object-mirror.ts";
 import type { ObjectsService } from "../../../core/replica/objects-service.ts";
 import { type JsonObject, parseJsonObject } from "../../../platform/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { openSealedValues, refused } from "../document/fleet-document.ts";
+import { changeProblem } from "./change-problems.ts";
 import type { Enrolment } from "./enrolment.ts";
-import type { FleetNote } from "./fleet-note.ts";
 import { APP_KIND } from "./fleet-objects.ts";
 
 /** The maximum number of apps for one site, after merging all documents and rules. */
@@ -103,16 +104,18 @@ export const APP_HEALTH_OBJECTS = {
   }),
 };
 
-/** Returns a note for each app whose health report is negative or outdated. Skips apps not in `apps`, which may have been uninstalled. */
-export function appHealthNotes(
+/** Returns a problem for each app whose health report is negative or outdated. Skips apps not in `apps`, which may have been uninstalled. */
+export function findAppProblems(
   health: AppHealth | null,
   apps: () => JsonObject,
   outdated: OutdatedHealth,
-): readonly FleetNote[] {
-  return [...(health?.all ?? [])].flatMap(([app, { revision, fault }]): readonly FleetNote[] => {
+): readonly Problem[] {
+  return [...(health?.all ?? [])].flatMap(([app, { revision, fault }]): readonly Problem[] => {
     const why = outdated[app] === revision ? UNCONFIRMED : fault;
     if (why === null || !Object.hasOwn(apps(), app)) return [];
-    return [{ what: `apps/${app}`, is: why === fault ? "failed" : "not confirmed", why }];
+    return [
+      changeProblem(why === fault ? "an-app-is-unhealthy" : "an-app-has-not-confirmed", `apps/${app}`, why),
+    ];
   });
 }
 

@@ -1,5 +1,5 @@
 import type { AgentStatus } from "../../../core/membership/view/agent-status.ts";
-import type { Condition } from "../../../core/membership/view/conditions.ts";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import type { Service, ServiceRoute } from "../../../core/membership/view/service.ts";
 import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
 import { stopping } from "../../../core/replica/sql-errors.ts";
@@ -12,7 +12,7 @@ import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
 /** The site's report, and whether any of its nodes is connected to the broker. */
 export type FleetStatus = FleetReport & { readonly isLinked: boolean };
 
-interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names" | "serviceProblems"> {}
+interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names"> {}
 
 /**
  * The only part of the fleet's code that every agent loads. It loads `FleetSite` when the store has an enrolment, when the box has a site
@@ -74,9 +74,13 @@ export class FleetService implements Service {
     return site?.report ? { ...site.report, isLinked: site.isLinked } : null;
   }
 
-  onStatus(status: AgentStatus, conditions: readonly Condition[]): void {
-    const { bus, names, serviceProblems } = this.#options;
-    this.#site?.onStatus({ status, conditions, peers: bus.peers(), names, serviceProblems });
+  problems(): readonly Problem[] {
+    return this.#site?.problems ?? [];
+  }
+
+  onStatus(status: AgentStatus): void {
+    const { bus, names } = this.#options;
+    this.#site?.onStatus({ status, peers: bus.peers(), names });
   }
 
   /** Calls `decryptApp` for an app object. Returns null if nothing in the object is sealed. Throws `busy` until the enrolment is loaded. */

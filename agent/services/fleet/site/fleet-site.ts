@@ -1,6 +1,7 @@
 import { readFile } from "node:fs/promises";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { RemoteAccess } from "../../../core/config/settings.ts";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
 import type { ObjectsService } from "../../../core/replica/objects-service.ts";
 import type { Task } from "../../../platform/async/scope.ts";
@@ -25,14 +26,15 @@ import {
 import {
   APP_HEALTH_OBJECTS,
   type AppHealth,
-  appHealthNotes,
   appTexts,
   decryptApp,
+  findAppProblems,
   type OutdatedHealth,
   outdateHealth,
   storeApps,
   writeAppFiles,
 } from "./apps.ts";
+import { changeProblem } from "./change-problems.ts";
 import { Cure, type CureOptions } from "./cure.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 import { ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
@@ -40,6 +42,7 @@ import {
   assessSiteHealth,
   buildReport,
   type FleetReport,
+  findFleetProblems,
   type NodeFleetStatus,
   type SiteHealth,
   type SiteView,
@@ -54,8 +57,6 @@ const JOIN_ID_BYTES = 8;
 const TIMEOUT_MS = 10_000;
 /** How long `join` waits for the broker, and how often it checks. */
 const [LINK_TIMEOUT_MS, LINK_POLL_MS] = [15_000, 100];
-/** Notes are truncated because each node sends its notes to all other nodes. */
-const FAULT_LENGTH_MAX = 300;
 const RESTART = "takes effect when the agent restarts";
 
 /** The documents of an enrolled site. */
@@ -83,6 +84,7 @@ export interface FleetSiteOptions
     /** Passes the documents to the updater, or null if the site is not enrolled. Resolves once `status` reflects them. */
     follow(fleet: SiteFleet | null): Promise<void>;
     status(): SoftwareReport | null;
+    problems(): readonly Problem[];
   };
   /** Returns the time of the newest backup known to this node, in milliseconds since 1970, or 0 if there is none. */
   readonly backupMs: () => number;
@@ -154,26 +156,38 @@ export class FleetSite {
     const [node, digest] = [this.#options.nodeName, this.#known.etag];
     const link = this.#link.status(this.#known);
     const backupAt = Math.floor(this.#options.backupMs() / 1_000);
-    const notes = [
-      ...link.notes,
-      ...(this.#fault ? [{ what: "settings", node, is: "failed", why: this.#fault, digest } as const] : []),
-      ...this.#waiting.map(
-        (name) => ({ what: `settings/${name}`, node, is: "waiting", why: RESTART }) as const,
+    const problems = [
+      ...link.problems,
+      ...(this.#fault
+        ? [{ ...changeProblem("a-change-has-failed", "settings", this.#fault, node), digest }]
+        : []),
+      ...this.#waiting.map((name) =>
+        changeProblem("a-change-is-incomplete", `settings/${name}`, RESTART, node),
       ),
-      ...[...(this.#options.overridden?.() ?? [])].map(
-        ([name, source]) =>
-          ({ what: `settings/${name}`, node, is: "overridden", why: `this box sets ${source}` }) as const,
+      ...[...(this.#options.overridden?.() ?? [])].map(([name, source]) =>
+        changeProblem("a-box-overrides-the-fleet", `settings/${name}`, `this box sets ${source}`, node),
       ),
     ];
     return {
       ...link,
       ...(backupAt > 0 && { backupAt }),
       etag: this.#applied,
-      notes: notes.map((note) => ({ ...note, why: note.why.slice(0, FAULT_LENGTH_MAX) })),
+      problems,
       remoteAccess: this.#options.remoteAccess,
       revocations: this.#revocations.digest,
       revokedMs: this.#revocations.latestMs(this.#known.enrolment.operators),
     };
+  }
+
+  /** The problems of the site's documents, apps and uplink. */
+  get problems(): readonly Problem[] {
+    const [known, health] = [this.#known, this.#health];
+    if (known === null || health === null) return [];
+    const isMoving = findNextBroker(known) !== null;
+    return [
+      ...findFleetProblems({ documents: known.documents, statuses: health.statuses, isMoving }),
+      ...findAppProblems(this.#appHealth, () => desiredApps(known), this.#outdatedHealth),
+    ];
   }
 
   /** Null if the site belongs to no fleet. */
@@ -182,10 +196,8 @@ export class FleetSite {
     if (known === null || health === null) return null;
     const { documents, etag, enrolment } = known;
     const atS = Math.floor(this.#options.clock.wallMs() / 1_000);
-    const apps = appHealthNotes(this.#appHealth, () => desiredApps(known), this.#outdatedHealth);
     const trusts = enrolment.operators.map(idOfKey);
-    const isMoving = findNextBroker(known) !== null;
-    const updates = this.#options.updates.status();
+    const { updates } = this.#options;
     return buildReport({
       site: enrolment.site,
       atS,
@@ -194,9 +206,8 @@ export class FleetSite {
       clusterKey: this.#options.clusterKeyId(),
       documents,
       health,
-      apps,
-      updates,
-      isMoving,
+      changes: [...updates.problems(), ...this.problems],
+      updates: updates.status(),
     });
   }
 
@@ -222,7 +233,7 @@ export class FleetSite {
     const { clock } = this.#options;
     for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs; ) {
       const holder = [...(this.#health?.statuses.values() ?? [])].find((status) => status?.tried === joinId);
-      if (holder) return holder.notes.find(({ what }) => what === "broker")?.why ?? null;
+      if (holder) return holder.linkFault ?? null;
       await pause(clock, LINK_POLL_MS);
     }
     return `timed out after ${LINK_TIMEOUT_MS / 1_000} s`;

@@ -1,3 +1,4 @@
+import { createProblem, needsAttention, type Problem } from "../../../core/membership/view/problems.ts";
 import type { StreamService } from "../../../core/replica/stream-service.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Task, Timeout } from "../../../platform/async/scope.ts";
@@ -13,9 +14,9 @@ import {
   documentContents,
   type StoredFleet,
 } from "./admission.ts";
+import { changeProblem } from "./change-problems.ts";
 import { DataSender } from "./data-sender.ts";
 import type { Enrolment } from "./enrolment.ts";
-import type { FleetNote } from "./fleet-note.ts";
 import {
   type AccessStatus,
   type FleetReport,
@@ -35,6 +36,8 @@ const REPORT_MS = 10_000;
 const OUTAGE_GRACE_MS = 15_000;
 /** A box without a quorum speaks for the site once it has kept the uplink for this long. A side with a quorum would have taken it back. */
 const UNCONTESTED_MS = 15_000;
+/** A fault is truncated because each node announces it to all others. */
+const FAULT_LENGTH_MAX = 300;
 /** The name under which an oversized document is reported. It was never read, so its real name is unknown. */
 const SOME_DOCUMENT = "document";
 
@@ -81,8 +84,8 @@ export class SiteLink {
   #isChooser = false;
   /** The documents that have arrived and are not stored yet. */
   #offered: Documents = {};
-  /** The reason why the latest document was refused, by document name. */
-  readonly #refused = new Map<string, Pick<FleetNote, "why" | "digest">>();
+  /** The refusal of the latest document, by document name. */
+  readonly #refused = new Map<string, Problem>();
   #lastReport = "";
   #reportedMs = Number.NEGATIVE_INFINITY;
   #isOnlyNode = false;
@@ -100,21 +103,22 @@ export class SiteLink {
   /** Returns the link's part of this node's status. */
   status({ enrolment }: StoredFleet): Omit<NodeFleetStatus, "etag" | keyof AccessStatus> {
     const [node, uplink] = [this.#options.nodeName, this.#uplink];
-    const notes = [
-      ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
-      ...Object.entries({ broker: uplink, "next broker": this.#nextUplink }).flatMap(([what, link]) =>
-        link?.fault ? [{ what, node, is: "unreachable", why: link.fault } as const] : [],
-      ),
-    ];
     const officeProblem = this.#sending?.sender.problem;
+    const problems = [
+      ...this.#refused.values(),
+      ...Object.entries({ broker: uplink, "next broker": this.#nextUplink }).flatMap(([subject, link]) =>
+        link?.fault ? [changeProblem("head-office-is-unreachable", subject, link.fault, node)] : [],
+      ),
+      ...(officeProblem ? [createProblem("head-office-lacks-data", "head office", officeProblem)] : []),
+    ];
     const tried = uplink?.isServed || uplink?.fault ? (enrolment.joinId ?? null) : null;
     return {
-      notes,
+      problems,
       isLinked: uplink?.isReaching === true,
       tried,
       holder: this.#isChooser ? this.#holder.nodeId : null,
       ...this.#sending?.sender.status,
-      ...(officeProblem && { officeProblem }),
+      ...(uplink?.fault && { linkFault: uplink.fault.slice(0, FAULT_LENGTH_MAX) }),
     };
   }
 
@@ -127,7 +131,7 @@ export class SiteLink {
     this.#leaderlessSinceMs =
       health.leader === null ? (this.#leaderlessSinceMs ?? this.#options.clock.nowMs()) : null;
     const hasQuorum = health.leader !== null && !isStray;
-    this.#standing = !hasQuorum ? "no quorum" : health.health === "ok" ? "whole" : "degraded";
+    this.#standing = !hasQuorum ? "no quorum" : health.problems.some(needsAttention) ? "degraded" : "whole";
     if (hasQuorum && this.#uplink?.isYielding) void this.drop(false);
     if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
     else void this.drop(false);
@@ -294,7 +298,10 @@ export class SiteLink {
   #noteFault(name: DocumentName | typeof SOME_DOCUMENT, fault: string | null, body?: Uint8Array): void {
     if (fault === null) this.#refused.delete(name);
     else {
-      this.#refused.set(name, { why: fault, ...(body && { digest: hashDocument(body) }) });
+      this.#refused.set(name, {
+        ...changeProblem("a-document-is-refused", name, fault),
+        ...(body && { digest: hashDocument(body) }),
+      });
       this.#options.logger.log("warn", "Rejected a fleet document.", { name, reason: fault });
     }
   }

@@ -2,8 +2,10 @@ import { createHash } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import { text } from "node:stream/consumers";
 import { ADDON_NAMES } from "../../../core/config/settings.ts";
+import { createProblem, type Problem } from "../../../core/membership/view/problems.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { PORTS } from "../box-layout.ts";
+import { unhealthy } from "../report.ts";
 import { collectionOf, type KubeClient, KubeMirror, type KubeObject, type Manifest } from "./kube-client.ts";
 import { activePodsSelector, formatPodName, idOf, type Pod } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";
@@ -86,12 +88,15 @@ interface Served extends KubeObject {
   readonly status?: { readonly loadBalancer?: { readonly ingress?: unknown } };
 }
 
-/** Returns a message if the scheduler finds no free device for the pod. Unlike CPU and memory, a device's resource has a domain. */
-function describeWait(pod: Pod): string | null {
+/** Returns a problem if the scheduler finds no free device for the pod. Unlike CPU and memory, a device's resource has a domain. */
+function findWait(pod: Pod): Problem | null {
   const { message = "" } = pod.status.conditions?.find(({ type }) => type === "PodScheduled") ?? {};
   const resource = /Insufficient (\S+\/\S*\w)/.exec(message)?.[1];
   if (resource === undefined) return null;
-  return `The pod ${formatPodName(idOf(pod))} is waiting for a free ${resource}. Plug one in, or remove a workload that needs one.`;
+  return unhealthy(
+    `The pod ${formatPodName(idOf(pod))} is waiting for a free ${resource}.`,
+    "Plug one in, or remove a workload that needs one.",
+  );
 }
 
 const WAITING_MAX = 5;
@@ -108,16 +113,16 @@ export class LocalAddons {
   working: readonly string[] = [];
   /** One message for each object that the program cannot serve. */
   problems: readonly string[] = [];
-  /** One message for each disabled add-on that some object needs. */
-  warnings: readonly string[] = [];
+  /** One problem for each disabled add-on that some object needs. */
+  disabled: readonly Problem[] = [];
   /** False while Traefik's Service has no address, as when another Service has taken its ports. */
   hasIngressAddress = false;
-  /** One message for each of the first few pods that wait for a device. Such a pod has no box, so each agent reports it by itself. */
-  waiting: readonly string[] = [];
+  /** One problem for each of the first few pods that wait for a device. Such a pod has no box, so each agent reports it by itself. */
+  waiting: readonly Problem[] = [];
   isSteady = true;
   readonly #options: LoopContext & { readonly client: KubeClient };
   /** Null until the add-on `devices` is first enabled, so that other sites are spared the watch. */
-  #unscheduled: KubeMirror<Pod, string> | null = null;
+  #unscheduled: KubeMirror<Pod, Problem> | null = null;
 
   constructor(options: LoopContext & { readonly client: KubeClient }) {
     this.#options = options;
@@ -138,12 +143,12 @@ export class LocalAddons {
     this.waiting = enabled.includes("devices") ? this.#findWaiting() : [];
   }
 
-  #findWaiting(): readonly string[] {
+  #findWaiting(): readonly Problem[] {
     this.#unscheduled ??= new KubeMirror({
       ...this.#options,
       path: "/api/v1/pods",
       fieldSelector: activePodsSelector(""),
-      read: describeWait,
+      read: findWait,
     });
     return this.#unscheduled.all.slice(0, WAITING_MAX);
   }
@@ -162,16 +167,21 @@ export class LocalAddons {
   }
 
   async #warn(enabled: readonly string[]): Promise<void> {
-    const warnings: string[] = [];
+    const disabled: Problem[] = [];
     for (const [name, { kind, path }] of Object.entries(SERVED_BY)) {
       const objects = enabled.includes(name) ? [] : await this.#options.client.list<Served>(path);
       // Skip objects that have an address, since another controller must be serving them.
       const { metadata } = objects.find(({ status }) => !status?.loadBalancer?.ingress) ?? {};
       if (metadata)
-        warnings.push(
-          `The ${kind} ${metadata.namespace}/${metadata.name} has no effect. Run: trivet addon enable ${name}`,
+        disabled.push(
+          createProblem(
+            "an-add-on-is-disabled",
+            "kubernetes",
+            `The ${kind} ${metadata.namespace}/${metadata.name} has no effect without the add-on ${name}.`,
+            `Run: trivet addon enable ${name}`,
+          ),
         );
     }
-    this.warnings = warnings;
+    this.disabled = disabled;
   }
 }

@@ -1,10 +1,12 @@
+import { onBox, PROBLEM_LIST } from "../../../core/membership/view/node-problems.ts";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import { bool, lenientList, lenientObject, list, literal, text, uint } from "../../../platform/codec.ts";
 import { count } from "../../../platform/count.ts";
 import type { MetricsText, Sample } from "../../../platform/metrics-text.ts";
 import type { Outage, Takeovers } from "../../failover/lease.ts";
 import type { PodId } from "../../failover/records.ts";
 import { CONTROLLERS, PROGRAM_ADDONS, PROGRAMS } from "../box-layout.ts";
-import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
+import { type BoxReport, type BoxState, type KubernetesReport, unhealthy } from "../report.ts";
 import { ADDON_LABEL } from "./addons.ts";
 import type { LocalVolume } from "./local-path.ts";
 import { formatPodName } from "./move-pods.ts";
@@ -26,8 +28,10 @@ export const NOTHING_RUNS: BoxState = {
 };
 
 const PODS_SHOWN = 5;
-const NO_KUBERNETES =
-  "Kubernetes is not running on this box. Install the package trivet-kubernetes, or set `kubernetes: off`.";
+const NO_KUBERNETES = unhealthy(
+  "Kubernetes is not running on this box.",
+  "Install the package trivet-kubernetes, or set `kubernetes: off`.",
+);
 
 const BOX_STATE = lenientObject<BoxState>(
   {
@@ -37,7 +41,7 @@ const BOX_STATE = lenientObject<BoxState>(
     hasControllers: bool,
     isReady: bool,
     pods: uint,
-    problems: list(text),
+    problems: PROBLEM_LIST,
   },
   NOTHING_RUNS,
 );
@@ -66,21 +70,26 @@ export function shouldRunControllers(nodeId: string, leader: string | null, stat
   return chosen === nodeId && (holders.length === 0 || holders.includes(nodeId));
 }
 
-export function buildReport(
+/** Returns the state of Kubernetes in the whole cluster, and what keeps it from being well. */
+export function assessKubernetes(
   roster: Roster,
   states: BoxStates,
   volumes: readonly LocalVolume[],
-  self: { readonly nodeId: string; readonly waiting: readonly string[] } & Pick<
-    KubernetesReport,
-    "addons" | "problems" | "warnings"
-  >,
+  self: {
+    readonly nodeId: string;
+    readonly addons: readonly string[];
+    readonly problems: readonly Problem[];
+    /** See `LocalAddons.waiting`. */
+    readonly waiting: readonly Problem[];
+  },
   takeovers: Pick<Takeovers, "outageOf">,
-): KubernetesReport {
+): { readonly report: KubernetesReport; readonly problems: readonly Problem[] } {
   const claimsOn = (isThere: (nodeId: string) => boolean): readonly string[] =>
     volumes.flatMap(({ nodeId, claim }) => (claim !== null && isThere(nodeId) ? [claim] : [])).sort();
   const boxes = Object.entries(roster.boxes)
     .map(([nodeId, { name, address }]): BoxReport => {
       const state = states.get(nodeId);
+      const { problems: _, ...running } = state ?? NOTHING_RUNS;
       const claims = claimsOn((each) => each === nodeId);
       const outage = takeovers.outageOf(nodeId);
       const out = outage && `${outage.mark.reason}.${describeMoves(outage)}`;
@@ -89,7 +98,7 @@ export function buildReport(
         name,
         address,
         isUp: state !== undefined,
-        ...(state ?? NOTHING_RUNS),
+        ...running,
         out,
         volumes: claims,
       };
@@ -97,36 +106,40 @@ export function buildReport(
     .sort((a, b) => a.name.localeCompare(b.name));
   const problems = [
     ...(self.nodeId in roster.boxes ? [] : self.problems),
-    ...boxes.flatMap(describeProblems),
-    ...self.addons.flatMap((addon) => describeAddon(addon, boxes)),
+    ...boxes.flatMap((box) => [
+      ...findOutage(box),
+      ...(states.get(box.nodeId)?.problems ?? []).map((problem) => onBox(box.name, problem)),
+    ]),
+    ...self.addons.flatMap((addon) => findAddonProblem(addon, boxes)),
     ...self.waiting,
-    ...claimsOn((nodeId) => !(nodeId in roster.boxes)).map(
-      (claim) =>
-        `The volume of ${claim} is on a box that has left the cluster. Delete the claim and its pod to start with an empty volume.`,
+    ...claimsOn((nodeId) => !(nodeId in roster.boxes)).map((claim) =>
+      unhealthy(
+        `The volume of ${claim} is on a box that has left the cluster.`,
+        "Delete the claim and its pod to start with an empty volume.",
+      ),
     ),
   ];
   const ready = boxes.filter(({ isReady }) => isReady).length;
   const pods = boxes.reduce((sum, box) => sum + box.pods, 0);
   const isControlled = boxes.some(({ running }) => CONTROLLERS.every((name) => running.includes(name)));
   const counts = `${ready} of ${boxes.length} nodes ready, ${count(pods, "pod")}`;
-  return {
-    health: isControlled ? counts : `${counts}; no box is running the controllers`,
-    isWell: isControlled && ready === boxes.length && problems.length === 0,
-    boxes,
-    addons: self.addons,
-    problems,
-    warnings: self.warnings,
-  };
+  const health = isControlled ? counts : `${counts}; no box is running the controllers`;
+  // A box that is still starting has no problem of its own yet.
+  if (problems.length === 0 && (!isControlled || ready < boxes.length))
+    problems.push(unhealthy(`Kubernetes is not ready: ${health}.`));
+  return { report: { health, isWell: problems.length === 0, boxes, addons: self.addons }, problems };
 }
 
-function describeAddon(addon: string, boxes: readonly BoxReport[]): readonly string[] {
+function findAddonProblem(addon: string, boxes: readonly BoxReport[]): readonly Problem[] {
   const lacking = boxes
     .filter(({ isReady, addons }) => isReady && !addons.includes(addon))
     .map(({ name }) => name);
   const log = PROGRAM_ADDONS.some((name) => name === addon)
     ? "journalctl -u trivet-kube@addons"
     : `trivet kubectl describe pods,services -n kube-system -l ${ADDON_LABEL}=${addon}`;
-  return lacking.length > 0 ? [`The add-on ${addon} is not ready on ${lacking.join(", ")}. See: ${log}`] : [];
+  return lacking.length > 0
+    ? [unhealthy(`The add-on ${addon} is not ready on ${lacking.join(", ")}.`, `See: ${log}`)]
+    : [];
 }
 
 function describeMoves({ mark, waitMs }: Outage): string {
@@ -143,20 +156,16 @@ function describeMoves({ mark, waitMs }: Outage): string {
   ].join("");
 }
 
-function describeProblems({ name, isUp, out, problems, volumes }: BoxReport): readonly string[] {
-  const own = problems.map((sentence) => `${name}: ${sentence}`);
-  if (isUp && out === null) return own;
+function findOutage({ name, isUp, out, volumes }: BoxReport): readonly Problem[] {
+  if (isUp && out === null) return [];
   const waiting =
     volumes.length > 0 ? ` Pods that use these volumes are waiting for the box: ${volumes.join(", ")}.` : "";
-  const advice = isUp ? "" : ` If the box is gone for good, run: trivet node remove ${name}`;
-  return [
-    `${name} is ${out === null ? "unreachable." : `out of service: ${out}`}${waiting}${advice}`,
-    ...own,
-  ];
+  const text = `The Kubernetes node ${name} is ${out === null ? "unreachable." : `out of service: ${out}`}${waiting}`;
+  return [unhealthy(text, isUp ? undefined : `If the box is gone for good, run: trivet node remove ${name}`)];
 }
 
 /** Adds the metrics of this box, and the counts of the whole cluster. */
-export function addMetrics(text: MetricsText, own: BoxState, { boxes, problems }: KubernetesReport): void {
+export function addMetrics(text: MetricsText, own: BoxState, { boxes }: KubernetesReport): void {
   const programs = PROGRAMS.map((program): Sample => [{ program }, Number(own.running.includes(program))]);
   // Labels: program
   text.gauge("trivet_kubernetes_program_up", "1 if the Kubernetes component is ready on this box.", programs);
@@ -165,9 +174,4 @@ export function addMetrics(text: MetricsText, own: BoxState, { boxes, problems }
   text.gauge("trivet_kubernetes_nodes", "Boxes in the cluster with Kubernetes enabled.", boxes.length);
   const ready = boxes.filter(({ isReady }) => isReady).length;
   text.gauge("trivet_kubernetes_nodes_ready", "Boxes in the cluster that can run pods.", ready);
-  text.gauge(
-    "trivet_kubernetes_problems",
-    "Number of Kubernetes problems across all boxes.",
-    problems.length,
-  );
 }

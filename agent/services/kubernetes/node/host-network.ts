@@ -2,10 +2,12 @@ import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
 import { isAddress } from "../../../core/config/setting-kind.ts";
 import { type ServedNetwork, servedNetworks } from "../../../core/discovery/served-networks.ts";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import { addressInProc, systemFilesAt } from "../../../platform/files/system-files.ts";
 import { listArchives } from "../archives.ts";
 import { podNetworkOf, type Ranges } from "../box-layout.ts";
 import type { BoxPlace } from "../box-spec.ts";
+import { unhealthy } from "../report.ts";
 
 /** glibc uses only the first three DNS servers. */
 const NAMESERVERS_MAX = 3;
@@ -51,13 +53,15 @@ export class HostNetwork {
     return this.links?.some((link) => link.has(address)) === true;
   }
 
-  /** Returns one message for each of `others` whose pods this box's pods cannot reach. */
-  problems(others: readonly BoxPlace[]): readonly string[] {
+  /** Returns one problem for each of `others` whose pods this box's pods cannot reach. */
+  problems(others: readonly BoxPlace[]): readonly Problem[] {
     return others
       .filter(({ address }) => !this.isOnLink(address))
-      .map(
-        ({ name, address }) =>
-          `Pods on this box cannot reach pods on ${name} (${address}). Put both boxes on the same subnet.`,
+      .map(({ name, address }) =>
+        unhealthy(
+          `Pods on this box cannot reach pods on ${name} (${address}).`,
+          "Put both boxes on the same subnet.",
+        ),
       );
   }
 }

@@ -3,6 +3,7 @@ import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
 import type { Bus } from "../../../core/bus/bus.ts";
 import { Transfers } from "../../../core/bus/requests/transfer.ts";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
 import type { ObjectsService } from "../../../core/replica/objects-service.ts";
 import { parseJsonObject } from "../../../platform/codec.ts";
@@ -10,6 +11,7 @@ import { TrivetError } from "../../../platform/trivet-error.ts";
 import { watchArchives } from "../archives.ts";
 import { callHost, type Image, openHost } from "../host-client.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
+import { unhealthy } from "../report.ts";
 import type { LocalNode } from "./local-node.ts";
 import type { LoopContext } from "./reconciler.ts";
 
@@ -106,17 +108,19 @@ export class ImageShare {
     });
   }
 
-  /** Returns one message for each image whose archived version on this box differs from the one on another box. */
-  get problems(): readonly string[] {
+  /** Returns one problem for each image whose archived version on this box differs from the one on another box. */
+  get problems(): readonly Problem[] {
     const archived = [...(this.#offers.all?.values() ?? [])].flat().filter(({ isArchived }) => isArchived);
     return this.#held
       .filter(
         (own) =>
           own.isArchived && archived.some(({ name, digest }) => name === own.name && digest !== own.digest),
       )
-      .map(
-        ({ name }) =>
-          `The image ${name} differs between boxes. Remove the older file from /var/lib/trivet-images.`,
+      .map(({ name }) =>
+        unhealthy(
+          `The image ${name} differs between boxes.`,
+          "Remove the older file from /var/lib/trivet-images.",
+        ),
       );
   }
 

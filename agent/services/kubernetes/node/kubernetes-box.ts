@@ -6,6 +6,7 @@ import { isDeepStrictEqual } from "node:util";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { Settings } from "../../../core/config/settings.ts";
 import type { AgentStatus } from "../../../core/membership/view/agent-status.ts";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import type { Service, ServiceRoute } from "../../../core/membership/view/service.ts";
 import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
 import type { ObjectsService } from "../../../core/replica/objects-service.ts";
@@ -25,11 +26,12 @@ import type { BoxPlace, BoxSpec } from "../box-spec.ts";
 import { callHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";
+import { unhealthy } from "../report.ts";
 import { enabledAddons } from "./addons.ts";
 import {
   addMetrics,
+  assessKubernetes,
   type BoxStates,
-  buildReport,
   NOTHING_RUNS,
   parseBoxState,
   servingBoxes,
@@ -42,7 +44,7 @@ import { findListeningPorts } from "./listening-ports.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { serveVolumeDeletion } from "./local-path.ts";
 import { deletePods, drain } from "./move-pods.ts";
-import { describeIgnoredRanges, describeOverlaps, wantedRanges } from "./ranges.ts";
+import { findIgnoredRanges, findOverlaps, wantedRanges } from "./ranges.ts";
 import { reconcileCluster, SQL_NAMES } from "./reconcile-cluster.ts";
 import { type LoopContext, Reconciler } from "./reconciler.ts";
 import {
@@ -158,16 +160,25 @@ export class KubernetesBox implements Service {
   }
 
   status(): KubernetesReport {
-    const { nodeId, settings, failover } = this.#options;
-    const warnings = [
-      ...describeIgnoredRanges(this.#roster ?? EMPTY_ROSTER, wantedRanges(settings)),
-      ...(this.#local?.addons.warnings ?? []),
-      ...this.#secretKeys.warnings(this.#roster ?? EMPTY_ROSTER),
+    return this.#assess().report;
+  }
+
+  problems(): readonly Problem[] {
+    const roster = this.#roster ?? EMPTY_ROSTER;
+    return [
+      ...this.#assess().problems,
+      ...findIgnoredRanges(roster, wantedRanges(this.#options.settings)),
+      ...(this.#local?.addons.disabled ?? []),
+      ...this.#secretKeys.problems(roster),
     ];
+  }
+
+  #assess(): ReturnType<typeof assessKubernetes> {
+    const { nodeId, failover } = this.#options;
     const waiting = this.#local?.addons.waiting ?? [];
-    const self = { nodeId, addons: this.#addons, problems: this.#state.problems, waiting, warnings };
+    const self = { nodeId, addons: this.#addons, problems: this.#state.problems, waiting };
     const volumes = this.#local?.storage.volumes ?? [];
-    return buildReport(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
+    return assessKubernetes(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
   }
 
   /** The view of Kubernetes that the failover lease uses. Null until the programs are set up. */
@@ -188,11 +199,6 @@ export class KubernetesBox implements Service {
 
   metrics(text: MetricsText): void {
     addMetrics(text, this.#state, this.status());
-  }
-
-  problems(): readonly string[] {
-    const { isWell, problems, health } = this.status();
-    return isWell ? [] : [`Kubernetes: ${problems[0] ?? health}`];
   }
 
   /**
@@ -274,10 +280,10 @@ export class KubernetesBox implements Service {
     return enabledAddons(this.#roster ?? EMPTY_ROSTER, this.#options.settings.siteAddress !== null);
   }
 
-  get #overlaps(): readonly string[] {
+  get #overlaps(): readonly Problem[] {
     const roster = this.#roster;
     if (roster === null) return [];
-    return describeOverlaps(roster, wantedRanges(this.#options.settings), this.#hostNetwork.links ?? []);
+    return findOverlaps(roster, wantedRanges(this.#options.settings), this.#hostNetwork.links ?? []);
   }
 
   get #states(): BoxStates {
@@ -314,11 +320,13 @@ export class KubernetesBox implements Service {
     const problems = [
       ...this.#overlaps,
       ...hostNetwork.problems(this.#others(roster, this.#states)),
-      ...reconciler.problems,
+      ...reconciler.problems.map((text) => unhealthy(text)),
       ...state.problems,
       ...this.#images.problems,
     ];
-    const shown = problems.slice(0, PROBLEMS_MAX).map((sentence) => sentence.slice(0, PROBLEM_LENGTH_MAX));
+    const shown = problems
+      .slice(0, PROBLEMS_MAX)
+      .map((problem) => ({ ...problem, text: problem.text.slice(0, PROBLEM_LENGTH_MAX) }));
     this.#state = { ...state, problems: shown };
     const isSteady =
       this.#local?.isSteady === true && !reconciler.hasFailures && !failover.takeovers.isWaiting;

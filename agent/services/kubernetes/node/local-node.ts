@@ -1,6 +1,7 @@
 import { readFile, realpath } from "node:fs/promises";
 import { get } from "node:http";
 import type { Bus } from "../../../core/bus/bus.ts";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import { responseTo } from "../../../platform/async/http-response.ts";
 import { unlessMissing } from "../../../platform/files/directory.ts";
 import { findMount } from "../../../platform/files/system-files.ts";
@@ -10,6 +11,7 @@ import { CONTROLLERS, PORTS, PROGRAMS, type ProgramName } from "../box-layout.ts
 import type { BoxSpec } from "../box-spec.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
 import type { BoxState } from "../report.ts";
+import { unhealthy } from "../report.ts";
 import { ADDON_LABEL, LocalAddons } from "./addons.ts";
 import { KubeClient, KubeMirror } from "./kube-client.ts";
 import { BOX_LABEL, LocalPath } from "./local-path.ts";
@@ -264,7 +266,7 @@ export class LocalNode {
   }
 
   /** Lists only root causes. A failed API server hides all other problems, and a failed program hides an unready Node. */
-  #problems(): readonly string[] {
+  #problems(): readonly Problem[] {
     const beforeMs = this.#options.clock.nowMs() - START_MS;
     const programs = this.#health.problems(beforeMs);
     if (!this.isServing) return programs.slice(0, 1);
@@ -273,20 +275,29 @@ export class LocalNode {
       ({ type, status }) => PRESSURES.includes(type) && status === "True",
     );
     return [
-      ...(this.#isDiskReadOnly ? ["The disk has become read-only. Check or replace it, then reboot."] : []),
+      ...(this.#isDiskReadOnly
+        ? [unhealthy("The disk has become read-only.", "Check or replace it, then reboot.")]
+        : []),
       ...programs,
       ...(unready === null
         ? []
-        : [`The Kubernetes node is not ready (${unready}). See: journalctl -u trivet-kube@kubelet`]),
-      ...pressures.map(
-        ({ type }) => `The kubelet is evicting pods (${type}). Free up resources on this box.`,
+        : [
+            unhealthy(
+              `The Kubernetes node is not ready (${unready}).`,
+              "See: journalctl -u trivet-kube@kubelet",
+            ),
+          ]),
+      ...pressures.map(({ type }) =>
+        unhealthy(`The kubelet is evicting pods (${type}).`, "Free up resources on this box."),
       ),
-      ...this.#refusedLabels.map(
-        (label) =>
+      ...this.#refusedLabels.map((label) =>
+        unhealthy(
           `Cannot set the Kubernetes label ${label}: the key and value must end in a letter or digit.`,
+          "Change the label.",
+        ),
       ),
       ...this.storage.problems,
-      ...this.addons.problems,
+      ...this.addons.problems.map((text) => unhealthy(text)),
     ];
   }
 }
@@ -354,11 +365,11 @@ class ProgramHealth {
     return down === null || (down !== undefined && down.failuresLeft > 0);
   }
 
-  /** Returns one message for each program that has been down since `beforeMs` or earlier. */
-  problems(beforeMs: number): readonly string[] {
+  /** Returns one problem for each program that has been down since `beforeMs` or earlier. */
+  problems(beforeMs: number): readonly Problem[] {
     return [...this.#results].flatMap(([name, down]) =>
       down !== null && down.sinceMs <= beforeMs
-        ? [`${name} is not ready (${down.reason}). See: journalctl -u trivet-kube@${name}`]
+        ? [unhealthy(`${name} is not ready (${down.reason}).`, `See: journalctl -u trivet-kube@${name}`)]
         : [],
     );
   }

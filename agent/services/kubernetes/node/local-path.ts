@@ -1,6 +1,8 @@
 import type { Bus } from "../../../core/bus/bus.ts";
+import type { Problem } from "../../../core/membership/view/problems.ts";
 import { VOLUMES_DIRECTORY } from "../box-layout.ts";
 import { callHost, DEADLINE_MS } from "../host-client.ts";
+import { unhealthy } from "../report.ts";
 import { type KubeClient, KubeMirror, type KubeObject } from "./kube-client.ts";
 import type { LoopContext } from "./reconciler.ts";
 
@@ -78,13 +80,15 @@ export class LocalPath {
     return this.#volumes.all;
   }
 
-  /** One message for each claim on this box that cannot be provisioned. */
-  get problems(): readonly string[] {
+  /** One problem for each claim on this box that cannot be provisioned. */
+  get problems(): readonly Problem[] {
     return this.#claims.all
       .filter((claim) => !canServe(claim))
-      .map(
-        ({ metadata: { namespace, name } }) =>
+      .map(({ metadata: { namespace, name } }) =>
+        unhealthy(
           `Cannot provision the claim ${namespace}/${name}: ${STORAGE_CLASS} only supports ReadWriteOnce file system volumes with no selector or data source.`,
+          "Change the claim.",
+        ),
       );
   }
 

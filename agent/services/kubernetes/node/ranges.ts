@@ -1,7 +1,9 @@
 import { isOverlapping } from "../../../core/config/address-range.ts";
 import { SETTINGS, type Settings } from "../../../core/config/settings.ts";
 import type { ServedNetwork } from "../../../core/discovery/served-networks.ts";
+import { createProblem, type Problem } from "../../../core/membership/view/problems.ts";
 import type { Ranges } from "../box-layout.ts";
+import { unhealthy } from "../report.ts";
 import { hasStarted, type Roster, withRanges } from "./roster.ts";
 
 /**
@@ -17,12 +19,12 @@ export function wantedRanges(settings: Settings): Ranges {
   return { pods: settings.kubernetesClusterCidr, services: settings.kubernetesServiceCidr };
 }
 
-/** Returns one message for each of `links` that has an address in the cluster's ranges, or in `wanted` if Kubernetes has not started. */
-export function describeOverlaps(
+/** Returns one problem for each of `links` that has an address in the cluster's ranges, or in `wanted` if Kubernetes has not started. */
+export function findOverlaps(
   roster: Roster,
   wanted: Ranges,
   links: readonly Pick<ServedNetwork, "name" | "via">[],
-): readonly string[] {
+): readonly Problem[] {
   const { ranges } = withRanges(roster, wanted);
   return KINDS.flatMap((kind) => {
     const advice = hasStarted(roster)
@@ -30,18 +32,24 @@ export function describeOverlaps(
       : `Set ${SETTING_OF[kind].name} to a free range, and restart the agent.`;
     return links
       .filter(({ via }) => isOverlapping(via, ranges[kind]))
-      .map(
-        ({ name }) =>
-          `Interface ${name} has an address in ${ranges[kind]}, which is reserved for Kubernetes. ${advice}`,
+      .map(({ name }) =>
+        unhealthy(
+          `Interface ${name} has an address in ${ranges[kind]}, which is reserved for Kubernetes.`,
+          advice,
+        ),
       );
   });
 }
 
-/** Returns one message for each of the `wanted` ranges that has no effect, because the cluster has another. */
-export function describeIgnoredRanges(roster: Roster, wanted: Ranges): readonly string[] {
+/** Returns one problem for each of the `wanted` ranges that has no effect, because the cluster has another. */
+export function findIgnoredRanges(roster: Roster, wanted: Ranges): readonly Problem[] {
   const { ranges } = withRanges(roster, wanted);
-  return KINDS.filter((kind) => ranges[kind] !== wanted[kind]).map(
-    (kind) =>
-      `This box ignores its range ${wanted[kind]}, because the cluster's cannot change. Set \`${SETTING_OF[kind].name}: ${ranges[kind]}\` on this box.`,
+  return KINDS.filter((kind) => ranges[kind] !== wanted[kind]).map((kind) =>
+    createProblem(
+      "a-box-ignores-its-address-range",
+      "kubernetes",
+      `This box ignores its range ${wanted[kind]}, because the cluster's cannot change.`,
+      `Set \`${SETTING_OF[kind].name}: ${ranges[kind]}\` on this box.`,
+    ),
   );
 }

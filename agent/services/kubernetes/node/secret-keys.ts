@@ -1,5 +1,6 @@
 import { randomBytes } from "node:crypto";
 import { decrypt, deriveKey, Encryptor } from "../../../core/bus/encryption/keys.ts";
+import { createProblem, type Problem } from "../../../core/membership/view/problems.ts";
 import type { ObjectsService } from "../../../core/replica/objects-service.ts";
 import { readWholeFile, replaceWholeFile } from "../../../platform/files/atomic-file.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
@@ -66,10 +67,14 @@ export class SecretKeys {
     return this.#keys;
   }
 
-  warnings({ secretKeys }: Roster): readonly string[] {
+  problems({ secretKeys }: Roster): readonly Problem[] {
     return secretKeys.some(({ id, isExported }) => !isExported && this.#known.has(id))
       ? [
-          "A backup's Secrets cannot be restored on new boxes without the recovery key. Run: trivet key export --recovery FILE",
+          createProblem(
+            "the-recovery-key-is-not-exported",
+            "kubernetes",
+            "A backup's Secrets cannot be restored on new boxes without the recovery key.",
+          ),
         ]
       : [];
   }
