@@ -140,7 +140,8 @@ function mutate(text: string, random: SimRandom): string {
 }
 
 t.test("1,500 mutated requests cause no internal error", async (t) => {
-  const { port, log } = await start(t, { sql, clock: new ManualClock() });
+  const objects = { ...noObjects, get: async () => ({ object: null, revision: 0 }) };
+  const { port, log } = await start(t, { sql, objects, clock: new ManualClock() });
   const random = new SimRandom(22);
   const statuses = new Set<number>();
   for (let nth = 0; nth < 1_500; nth++) {

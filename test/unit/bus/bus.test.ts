@@ -462,7 +462,7 @@ t.test(
   },
 );
 
-t.test("open() rejects with port-in-use, naming host and port", async (t) => {
+t.test("open() rejects if the port is in use, naming host and port", async (t) => {
   const a = await openBus("a");
   t.teardown(() => a.close());
   const port = Number(new URL(urlOf(a)).port);

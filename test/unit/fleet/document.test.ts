@@ -50,7 +50,7 @@ t.test("openDocument() rejects a document with any byte changed or missing", asy
       openDocument(changed, [publicKey]);
       return true;
     } catch (error) {
-      t.match((error as { code?: string }).code, /^document-(?:refused|untrusted)$/);
+      t.match((error as { code?: string }).code, /^(?:document-refused|untrusted)$/);
       return false;
     }
   };

@@ -402,7 +402,7 @@ t.test("a missing first segment is corruption, and so is a gap before a prealloc
   await rejectsAsCorrupt(t, tailless, /earlier segments are missing/);
 });
 
-t.test("a log in another format is refused with log-version, and not treated as damaged", async (t) => {
+t.test("a log in another format is refused, and not treated as damaged", async (t) => {
   const { directory } = await writeLog({ batches: 1 });
   const { writeFrame } = await import("../../../agent/core/log/record-frame.ts");
   const payload = Buffer.alloc(80);

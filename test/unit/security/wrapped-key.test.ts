@@ -39,7 +39,7 @@ t.test("encryptFor() refuses keys of low order, and bytes that are not a key", a
     empty: "",
   };
   const weak = ED25519_TORSION_SUBGROUP.map((key) => [`low order: ${key}`, key] as const);
-  const error = { code: "signing-key-unusable", message: /invalid or weak/ };
+  const error = { code: "refused", message: /invalid or weak/ };
   for (const [name, key] of [...Object.entries(invalid), ...weak])
     t.throws(() => encryptFor(Buffer.from(key, "hex"), PURPOSE, PLAIN), error, name);
 });

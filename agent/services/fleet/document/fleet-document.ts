@@ -384,7 +384,7 @@ const encryptionPurpose = ({ fleet, site }: SiteKey): Purpose => ["sealed value"
 
 /**
  * Encrypts a text so that only the given site can read it. The result can be used as a secret setting's value, or anywhere in `apps`.
- * Throws `signing-key-unusable`.
+ * Throws `refused`.
  */
 export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
   const packet = encryptFor(publicKeyOf(to.identity), encryptionPurpose(to), Buffer.from(text));
