@@ -1,9 +1,9 @@
 import { once } from "node:events";
-import { Services } from "./core/membership/view/service.ts";
 import type { AgentContext, AgentOptions } from "./core/startup/agent-context.ts";
 import { AuditTrail } from "./core/startup/audit-trail.ts";
 import { measureBox, openData, openMembership, openNetwork } from "./core/startup/core.ts";
 import { ServiceReport } from "./core/startup/service-report.ts";
+import { Services } from "./core/status/service.ts";
 import { Scope } from "./platform/async/scope.ts";
 import { systemClock as clock } from "./platform/clock.ts";
 import { waitForFreeSpace } from "./platform/files/disk-space.ts";

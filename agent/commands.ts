@@ -29,7 +29,7 @@ import { rolloutCommand } from "./head-office/commands/rollout.ts";
 import { siteCommand } from "./head-office/commands/site.ts";
 import { updateCommand } from "./head-office/commands/update.ts";
 import { createDeviceToken } from "./head-office/fleet/device-token.ts";
-import { exclusively } from "./head-office/fleet/fleet-file.ts";
+import { exclusively } from "./head-office/fleet/directory/fleet-file.ts";
 import { VERSION } from "./platform/version.ts";
 
 const versionCommand: Command = {

@@ -12,7 +12,7 @@ import {
 } from "./cli/command.ts";
 import { agentCommand } from "./cli/commands/agent.ts";
 import { commandHelpText, helpText } from "./cli/help-text.ts";
-import { printable } from "./platform/text.ts";
+import { printable } from "./platform/text/text.ts";
 import { messageOf } from "./platform/trivet-error.ts";
 
 const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];

@@ -12,7 +12,7 @@ import { parseCertificates } from "../core/tls/server-trust.ts";
 import { namesWithBackup } from "../platform/files/atomic-file.ts";
 import { isOpenToOthers } from "../platform/files/directory.ts";
 import { NodeDirectory } from "../platform/files/node-directory.ts";
-import { decodeUtf8 } from "../platform/text.ts";
+import { decodeUtf8 } from "../platform/text/text.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import type { FlagSpec, ParsedArguments } from "./command.ts";
 

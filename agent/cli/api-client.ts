@@ -4,7 +4,7 @@ import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { CLUSTER_HEADER } from "../core/api/http/api-request.ts";
 import { responseTo } from "../platform/async/http-response.ts";
-import { parseJsonObject } from "../platform/codec.ts";
+import { parseJsonObject } from "../platform/encoding/codec.ts";
 import { parseErrorCode } from "../platform/errors.ts";
 import { USER_HEADER } from "../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";

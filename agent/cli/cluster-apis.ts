@@ -1,5 +1,5 @@
-import { type AgentStatus, localApiUrls } from "../core/membership/view/agent-status.ts";
-import { printable } from "../platform/text.ts";
+import { type AgentStatus, localApiUrls } from "../core/status/agent-status.ts";
+import { printable } from "../platform/text/text.ts";
 import { type ApiAddress, DEFAULT_API, explicitUrls, resolveApis } from "./api-flags.ts";
 import type { ParsedArguments } from "./command.ts";
 import { fetchStatus } from "./fetch-status.ts";

@@ -1,5 +1,5 @@
 import { createInterface } from "node:readline/promises";
-import { printable } from "../platform/text.ts";
+import { printable } from "../platform/text/text.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 import { getApi } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";

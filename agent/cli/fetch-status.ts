@@ -1,4 +1,4 @@
-import type { AgentStatus } from "../core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../core/status/agent-status.ts";
 import { type ApiResponse, getApi, parseResponse } from "./api-client.ts";
 import { anonymousApi } from "./api-flags.ts";
 import type { StatusResponse } from "./format-status.ts";

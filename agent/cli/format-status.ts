@@ -1,8 +1,8 @@
-import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/membership/view/agent-status.ts";
 import { describeTime } from "../core/placement/plan/explain.ts";
 import { describeBytes } from "../core/placement/score.ts";
-import { printable } from "../platform/text.ts";
-import { drawTable } from "../platform/text-table.ts";
+import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/status/agent-status.ts";
+import { printable } from "../platform/text/text.ts";
+import { drawTable } from "../platform/text/text-table.ts";
 import type { DevicesReport } from "../services/devices/device-broker.ts";
 import { formatVersion } from "../services/fleet/document/format-version.ts";
 import type { FleetReport, SoftwareReport } from "../services/fleet/site/fleet-report.ts";

@@ -1,12 +1,12 @@
 import type { KeyObject } from "node:crypto";
 import { closeSync, constants, existsSync, openSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import type { ClusterKey, KeyRing } from "../core/bus/encryption/keys.ts";
 import { SETTINGS } from "../core/config/settings.ts";
 import { IDENTITY_FILE, parseIdentity } from "../core/membership/data/identity.ts";
 import { KEYS_FILE, parseStoredKeys } from "../core/security/keys/cluster-keys.ts";
 import { operatorToken } from "../core/security/keys/operator-token.ts";
 import { systemClock } from "../platform/clock.ts";
+import type { ClusterKey, KeyRing } from "../platform/crypto/cluster-key.ts";
 import { firstValid, namesWithBackup } from "../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { type ApiAddress, isLoopbackApi, resolveApis } from "./api-flags.ts";

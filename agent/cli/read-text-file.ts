@@ -1,5 +1,5 @@
 import { readFileSync } from "node:fs";
-import { decodeUtf8 } from "../platform/text.ts";
+import { decodeUtf8 } from "../platform/text/text.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import { UsageError } from "./command.ts";
 

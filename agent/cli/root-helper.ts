@@ -4,7 +4,7 @@ import { promisify } from "node:util";
 import { pauseAtMost, systemClock } from "../platform/clock.ts";
 import { listenOnPath } from "../platform/listen.ts";
 import { createLineLogger, type Logger } from "../platform/logger.ts";
-import { passedFd } from "../platform/service-manager.ts";
+import { passedFd } from "../platform/process/service-manager.ts";
 import { UsageError } from "./command.ts";
 
 /** The agent is unprivileged. Work that needs root is done by helpers, which systemd starts on the first connection to their socket. */

@@ -1,7 +1,7 @@
-import { count } from "../platform/count.ts";
-import { type JsonValue, writeJson } from "../platform/json/write-json.ts";
-import { printable } from "../platform/text.ts";
-import { drawTable, widthOf } from "../platform/text-table.ts";
+import { type JsonValue, writeJson } from "../platform/encoding/write-json.ts";
+import { count } from "../platform/text/count.ts";
+import { printable } from "../platform/text/text.ts";
+import { drawTable, widthOf } from "../platform/text/text-table.ts";
 
 /** The output formats, named as in the sqlite3 shell. */
 export type SqlMode = keyof typeof MODES;

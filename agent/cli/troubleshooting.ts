@@ -1,8 +1,8 @@
 import { existsSync } from "node:fs";
 import { join } from "node:path";
-import type { ProblemId } from "../core/membership/view/problem-kinds.ts";
-import { atDesk, entryOf, type Problem, worstSeverity } from "../core/membership/view/problems.ts";
-import { printable } from "../platform/text.ts";
+import type { ProblemId } from "../core/status/problem-kinds.ts";
+import { atDesk, entryOf, type Problem, worstSeverity } from "../core/status/problems.ts";
+import { printable } from "../platform/text/text.ts";
 import { EXIT_CODE, type ParsedArguments } from "./command.ts";
 
 /** How the commands present problems. */

@@ -4,7 +4,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { pipeline as pipe, type Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
-import type { Loaded, LoadRequest } from "../core/replica/sql-service.ts";
+import type { Loaded, LoadRequest } from "../core/datastore/sql-service.ts";
 import { writeBackup } from "../core/store/backup/write-backup.ts";
 import { runFileThread, storeWorkerUrl } from "../core/store/worker/worker-thread.ts";
 import { systemClock } from "../platform/clock.ts";

@@ -1,6 +1,6 @@
-import { apiUrlFor } from "../core/membership/view/agent-status.ts";
-import { type NodeSummary, partOf } from "../core/membership/view/node-summaries.ts";
 import { describeBytes } from "../core/placement/score.ts";
+import { apiUrlFor } from "../core/status/agent-status.ts";
+import { type NodeSummary, partOf } from "../core/status/node-summaries.ts";
 import type { Overview } from "./use-overview.ts";
 
 /** A table of all boxes with their roles and duties. */

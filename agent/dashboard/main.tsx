@@ -1,6 +1,6 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
-import { worstSeverity } from "../core/membership/view/problems.ts";
+import { worstSeverity } from "../core/status/problems.ts";
 import { formatVersion } from "../services/fleet/document/format-version.ts";
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";

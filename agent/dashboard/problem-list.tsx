@@ -1,4 +1,4 @@
-import { entryOf, needsAttention, type Problem } from "../core/membership/view/problems.ts";
+import { entryOf, needsAttention, type Problem } from "../core/status/problems.ts";
 
 /** The class that colours each severity. */
 export const TONES = { critical: "bad", warning: "fair", notice: "good", none: "good" } as const;

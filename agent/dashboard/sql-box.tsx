@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 import { isBlankSql, splitStatements } from "../cli/sql/sql-text.ts";
-import { count } from "../platform/count.ts";
+import { count } from "../platform/text/count.ts";
 
 /** Showing more rows would slow the page down. */
 const ROWS_MAX = 200;

@@ -1,16 +1,16 @@
 import { isDeepStrictEqual } from "node:util";
 import type { Settings } from "../core/config/settings.ts";
-import type { AgentStatus } from "../core/membership/view/agent-status.ts";
-import type { Problem } from "../core/membership/view/problems.ts";
-import type { Service, ServiceRoute } from "../core/membership/view/service.ts";
-import type { StreamService, StreamState } from "../core/replica/stream-service.ts";
+import type { StreamService, StreamState } from "../core/datastore/stream-service.ts";
+import type { AgentStatus } from "../core/status/agent-status.ts";
+import type { Problem } from "../core/status/problems.ts";
+import type { Service, ServiceRoute } from "../core/status/service.ts";
 import { HEAD_OFFICE, type StreamLimits } from "../core/store/data/stream.ts";
 import { asciiLowerCase } from "../core/store/sql/sql-tokens.ts";
 import type { Context } from "../platform/async/context.ts";
 import type { Task } from "../platform/async/scope.ts";
-import { parseJsonObject } from "../platform/codec.ts";
+import { parseJsonObject } from "../platform/encoding/codec.ts";
 import { invariant } from "../platform/invariant.ts";
-import type { MetricsText } from "../platform/metrics-text.ts";
+import type { MetricsText } from "../platform/text/metrics-text.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 import { type StreamReport, streamProblems } from "./stream-report.ts";
 

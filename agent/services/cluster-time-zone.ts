@@ -1,8 +1,8 @@
 import { ORIGINS } from "../core/config/settings.ts";
-import type { AgentStatus } from "../core/membership/view/agent-status.ts";
-import type { Service } from "../core/membership/view/service.ts";
-import type { ObjectsService } from "../core/replica/objects-service.ts";
+import type { ObjectsService } from "../core/datastore/objects-service.ts";
 import type { LiveSettings } from "../core/startup/live-settings.ts";
+import type { AgentStatus } from "../core/status/agent-status.ts";
+import type { Service } from "../core/status/service.ts";
 import { lookUpTimeZone, TIME_ZONE, TIME_ZONE_KEY, UTC } from "../core/store/data/time-zone.ts";
 import type { Logger } from "../platform/logger.ts";
 

@@ -1,11 +1,11 @@
 import { execFile } from "node:child_process";
 import type { Bus } from "../core/bus/bus.ts";
 import { findReachable } from "../core/membership/find-node.ts";
-import type { Service, ServiceRoute } from "../core/membership/view/service.ts";
 import { describeHardware, HARDWARE_PARTS } from "../core/placement/measure/hardware.ts";
 import type { AgentContext } from "../core/startup/agent-context.ts";
-import { Budget } from "../platform/budget.ts";
-import { parseJsonObject } from "../platform/codec.ts";
+import type { Service, ServiceRoute } from "../core/status/service.ts";
+import { parseJsonObject } from "../platform/encoding/codec.ts";
+import { Budget } from "../platform/limits/budget.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 
 const RESTART = "agent/restart";

@@ -1,4 +1,4 @@
-import { createProblem, type Problem } from "../core/membership/view/problems.ts";
+import { createProblem, type Problem } from "../core/status/problems.ts";
 
 /** The stream's section of `/status`. */
 export interface StreamReport {

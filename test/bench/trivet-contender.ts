@@ -1,5 +1,5 @@
 import { Agent, request } from "node:http";
-import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/status/agent-status.ts";
 import { PUT_REQUEST } from "../../agent/core/store/data/kv-messages.ts";
 import type { AgentProcess } from "../harness/agent-process.ts";
 import { BUNDLE } from "../harness/bundle.ts";

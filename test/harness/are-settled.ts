@@ -1,4 +1,4 @@
-import type { MemberStatus } from "../../agent/core/membership/view/agent-status.ts";
+import type { MemberStatus } from "../../agent/core/status/agent-status.ts";
 
 /** True if no membership change is in progress. */
 export function areSettled(members: readonly Pick<MemberStatus, "role">[]): boolean {

@@ -1,5 +1,5 @@
-import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
-import { describeProblem, type Problem } from "../../agent/core/membership/view/problems.ts";
+import type { AgentStatus } from "../../agent/core/status/agent-status.ts";
+import { describeProblem, type Problem } from "../../agent/core/status/problems.ts";
 import { isAboutChange } from "../../agent/services/fleet/site/change-problems.ts";
 
 /** Returns the problems with their remedies, one per line. */

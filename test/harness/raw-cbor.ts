@@ -1,4 +1,4 @@
-import { checked } from "../../agent/platform/codec.ts";
+import { checked } from "../../agent/platform/encoding/codec.ts";
 
 /** CBOR without a schema, to inspect messages and to forge malformed ones. */
 export const RAW = checked<unknown>("anything", () => true);

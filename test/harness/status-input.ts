@@ -1,5 +1,5 @@
 import type { Peer } from "../../agent/core/bus/mesh/peer-table.ts";
-import type { StatusInput } from "../../agent/core/membership/view/status.ts";
+import type { StatusInput } from "../../agent/core/membership/build-status.ts";
 import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 
 /** The node ids of three voters. Their member ids have the same letters in lower case. */

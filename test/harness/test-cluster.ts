@@ -1,7 +1,7 @@
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import type { AgentStatus } from "../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../agent/core/status/agent-status.ts";
 import { type AgentPlace, HERE } from "./agent-place.ts";
 import { AgentProcess } from "./agent-process.ts";
 import { BUNDLE } from "./bundle.ts";

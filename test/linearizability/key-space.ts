@@ -15,7 +15,7 @@ import {
   type TxnRequest,
   type TxnResponse,
 } from "../../agent/core/store/data/kv-messages.ts";
-import type { Message } from "../../agent/platform/protobuf.ts";
+import type { Message } from "../../agent/platform/encoding/protobuf.ts";
 import {
   describeEvents,
   EMPTY_KV,

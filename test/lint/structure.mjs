@@ -20,17 +20,17 @@ const LEVELS = [
  */
 const FOLDERS = {
   platform: {
-    layers: [".", "async", "crypto", "files", "json"],
-    packages: ["node:*", "lossless-json", "protobufjs/minimal.js"],
+    layers: [".", "async", "encoding", "crypto", "files", "limits", "process", "text"],
+    packages: ["node:*", "@noble/curves/*", "lossless-json", "protobufjs/minimal.js"],
   },
   "core/config": {
-    folders: ["platform/codec.ts"],
+    folders: ["platform/encoding/codec.ts"],
     packages: ["node:net", "node:path", "ipaddr.js", "js-yaml", "leven", "valibot"],
   },
   "core/raft": { folders: ["platform/invariant.ts"] },
   "core/log": { folders: ["core/raft/types.ts", "platform"], packages: ["node:zlib"] },
   "core/store": {
-    layers: ["data", "sql", "engine", ".", "keyvalue", "stream", "backup", "apply", "files", "worker"],
+    layers: ["data", "sql", "engine", ".", "keyvalue", "stream", "backup", "apply", "snapshot", "worker"],
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },
@@ -45,25 +45,40 @@ const FOLDERS = {
     packages: ["node:dgram", "node:dns/promises", "node:net", "node:os", "dns-packet"],
   },
   "core/replica": {
-    layers: [".", "consensus", "snapshot", "member", "health", "services", "client"],
+    layers: [".", "consensus", "snapshot", "member", "health"],
     folders: ["core/raft", "core/log", "core/store", "core/bus", "platform"],
     packages: ["node:zlib"],
   },
-  "core/security/keys": {
-    folders: ["core/store/data/objects.ts", "core/replica", "core/bus", "platform"],
-    packages: ["node:crypto", "@noble/curves/*"],
+  "core/datastore": {
+    layers: [".", "services", "client"],
+    folders: ["core/replica", "core/raft", "core/store", "core/bus", "platform"],
   },
-  "core/security": { folders: ["core/replica", "platform"], packages: ["node:crypto"] },
+  "core/security/keys": {
+    folders: ["core/store/data/objects.ts", "core/datastore", "core/replica", "core/bus", "platform"],
+    packages: ["node:crypto"],
+  },
+  "core/security": { folders: ["core/datastore", "core/replica", "platform"], packages: ["node:crypto"] },
   "core/placement": {
     layers: ["measure", "plan", "."],
     folders: ["platform"],
     packages: ["node:child_process", "node:os", "node:url", "node:util", "node:zlib", "systeminformation/*"],
   },
-  "core/membership": {
-    layers: [".", "data", "view", "controller", "lifecycle"],
+  "core/status": {
     folders: [
+      "core/security/keys",
+      "core/security/access-tokens.ts",
+      "core/replica",
+      "core/placement",
+      "core/bus",
+      "platform",
+    ],
+  },
+  "core/membership": {
+    layers: [".", "data", "controller", "lifecycle"],
+    folders: [
+      "core/status",
       ...["core/store/data/objects.ts", "core/security/keys", "core/security/access-tokens.ts"],
-      ...["core/replica", "core/placement", "core/bus", "platform"],
+      ...["core/datastore", "core/replica", "core/placement", "core/bus", "platform"],
     ],
     packages: ["node:crypto", "node:events", "node:net", "node:path", "node:fs/promises"],
   },
@@ -73,16 +88,31 @@ const FOLDERS = {
       ...["core/store/data/types.ts", "core/store/data/objects.ts"],
       ...["core/store/sql/parse-statements.ts", "core/store/sql/encode-results.ts"],
       ...["core/security/access-tokens.ts", "core/security/keys/operator-token.ts"],
-      ...["core/config/duration.ts", "core/tls", "core/replica", "core/membership", "platform"],
+      ...[
+        "core/config/duration.ts",
+        "core/tls",
+        "core/datastore",
+        "core/replica",
+        "core/membership",
+        "core/status",
+        "platform",
+      ],
     ],
     packages: ["node:buffer", "node:crypto", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
   },
   "core/startup": { folders: ["*"], packages: ["node:*"] },
+  "services/grpc": {
+    folders: ["core/status", "core/replica", "platform"],
+    packages: ["node:events", "node:net", "node:stream", "node:tls"],
+  },
   "services/etcd": {
     folders: [
+      "services/grpc",
       "core/config/setting-kind.ts",
       "core/tls",
       "core/membership",
+      "core/status",
+      "core/datastore",
       "core/replica",
       "core/store",
       "platform",
@@ -94,6 +124,8 @@ const FOLDERS = {
       "core/store/data/objects.ts",
       "core/config",
       "core/membership",
+      "core/status",
+      "core/datastore",
       "core/replica",
       "core/bus",
       "platform",
@@ -105,7 +137,7 @@ const FOLDERS = {
     folders: [
       ...["core/discovery/served-networks.ts", "core/config"],
       ...["core/tls", "core/security/keys", "services/failover"],
-      ...["core/membership", "core/replica", "core/bus", "platform"],
+      ...["core/membership", "core/status", "core/datastore", "core/replica", "core/bus", "platform"],
     ],
     packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs", "valibot"],
   },
@@ -114,15 +146,15 @@ const FOLDERS = {
     folders: [
       ...[
         "core/config",
+        "core/datastore",
         "core/replica",
         "core/bus/mqtt-frames.ts",
         "core/tls",
         "core/security/access-tokens.ts",
-        "core/security/keys/wrapped-key.ts",
         "core/store/data/row-change.ts",
         "core/store/data/stream.ts",
       ],
-      ...["core/bus/bus.ts", "core/bus/broker-client.ts", "core/membership", "platform"],
+      ...["core/bus/bus.ts", "core/bus/broker-client.ts", "core/membership", "core/status", "platform"],
     ],
     packages: ["node:*", "modern-tar", "valibot", "ws"],
   },
@@ -136,7 +168,7 @@ const FOLDERS = {
         "core/placement",
       ],
       ...["core/startup/live-settings.ts", "core/security/access-tokens.ts", "services/failover"],
-      ...["core/membership", "core/replica", "core/bus", "platform"],
+      ...["core/membership", "core/status", "core/datastore", "core/replica", "core/bus", "platform"],
     ],
     packages: ["node:*"],
   },
@@ -145,6 +177,8 @@ const FOLDERS = {
       "services/fleet/broker-stream.ts",
       "core/config",
       "core/membership",
+      "core/status",
+      "core/datastore",
       "core/replica",
       "platform",
     ],
@@ -165,6 +199,8 @@ const FOLDERS = {
         "core/security/access-tokens.ts",
         "core/tls",
         "core/membership",
+        "core/status",
+        "core/datastore",
         "core/replica",
         "platform",
       ],
@@ -179,7 +215,17 @@ const FOLDERS = {
   },
   cli: { layers: [".", "sql", "verify", "commands", "dev", "doctor"], folders: ["*"], packages: ["*"] },
   "head-office": {
-    layers: ["fleet", "remote", "card", "database", "collector", "commands"],
+    layers: [
+      "fleet/directory",
+      "fleet/broker",
+      "fleet/rollout",
+      "fleet",
+      "remote",
+      "card",
+      "database",
+      "collector",
+      "commands",
+    ],
     folders: ["*"],
     packages: ["*"],
   },
@@ -188,9 +234,9 @@ const FOLDERS = {
 const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)"|\bimport\(\s*"([^"\n]+)"/gm;
 /** Packages that only one file may import. Everything else uses that file. */
 const WRAPPED = {
-  "cbor-x/decode": "platform/codec.ts",
-  "cbor-x/encode": "platform/codec.ts",
-  "string-width": "platform/text-table.ts",
+  "cbor-x/decode": "platform/encoding/codec.ts",
+  "cbor-x/encode": "platform/encoding/codec.ts",
+  "string-width": "platform/text/text-table.ts",
 };
 /** Packages that every folder may import, unless it may import no packages at all. */
 const COMMON = ["lru-cache"];
@@ -218,8 +264,8 @@ const WITHOUT_RETRY = {
   "services/failover/failover.ts": "one loop renews on schedule, retries, and can be woken",
   "privileged/installer/installer.ts": "its loop runs the steps, and pauses only before repeating one",
   "services/fleet/site/data-sender.ts": "a receipt or a reconnect ends its pause",
-  "core/replica/client/change-feed.ts": "its loop waits for changes, and pauses only after a failed read",
-  "core/replica/client/remote-datastore.ts": "it pauses only after every node has failed",
+  "core/datastore/client/change-feed.ts": "its loop waits for changes, and pauses only after a failed read",
+  "core/datastore/client/remote-datastore.ts": "it pauses only after every node has failed",
   "core/replica/snapshot/snapshot-manager.ts":
     "it must end in the same tick as its last check, or lose a new request",
   "core/store/worker/worker-supervisor.ts": "it pauses only while the disk is full",
@@ -284,8 +330,8 @@ function mayImport(home, file, target) {
     return folders.some((one) => one === "*" || one === target || one === folderOf(target));
   const place = (path) => {
     const inside = path.slice(home.length + 1);
-    if (layers.includes(inside)) return layers.indexOf(inside);
-    return layers.indexOf(inside.includes("/") ? inside.slice(0, inside.indexOf("/")) : ".");
+    const named = layers.findIndex((layer) => inside === layer || inside.startsWith(`${layer}/`));
+    return named >= 0 || inside.includes("/") ? named : layers.indexOf(".");
   };
   return place(target) >= 0 && place(target) <= place(file);
 }

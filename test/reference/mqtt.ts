@@ -1,5 +1,5 @@
 import { BROKER_ID_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/core/bus/topics.ts";
-import { LOST_TOPIC } from "../../agent/core/replica/stream-service.ts";
+import { LOST_TOPIC } from "../../agent/core/datastore/stream-service.ts";
 import { AUDIT_TOPIC, ROWS_TOPIC } from "../../agent/core/store/data/stream.ts";
 import { FIGURES_MS, listFigures, Traffic } from "../../agent/services/devices/figures.ts";
 import { DOCUMENT_BYTES_MAX } from "../../agent/services/fleet/document/fleet-document.ts";

@@ -3,7 +3,7 @@ import type { Profiler } from "node:inspector";
 import { createRequire } from "node:module";
 import { dirname, join, relative, resolve } from "node:path";
 import { CoverageReport } from "monocart-coverage-reports";
-import { parseJsonObject } from "../../agent/platform/codec.ts";
+import { parseJsonObject } from "../../agent/platform/encoding/codec.ts";
 import { projectPath } from "../harness/project.ts";
 import type { TestFile } from "./run-file.ts";
 

@@ -1,5 +1,5 @@
 import { ADDON_NAMES } from "../../core/config/settings.ts";
-import { drawTable } from "../../platform/text-table.ts";
+import { drawTable } from "../../platform/text/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { findTool } from "../../privileged/kubernetes-host/run-tool.ts";
 import type { KubernetesReport } from "../../services/kubernetes/report.ts";

@@ -2,7 +2,7 @@ import { fstatSync } from "node:fs";
 import { LiveSettings } from "../../core/startup/live-settings.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { createLineLogger } from "../../platform/logger.ts";
-import { findServiceManager } from "../../platform/service-manager.ts";
+import { findServiceManager } from "../../platform/process/service-manager.ts";
 import { agentSettings, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { type Command, EXIT_CODE } from "../command.ts";
 

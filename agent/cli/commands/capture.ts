@@ -1,5 +1,5 @@
 import { setTimeout as delay } from "node:timers/promises";
-import type { JsonObject } from "../../platform/codec.ts";
+import type { JsonObject } from "../../platform/encoding/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";

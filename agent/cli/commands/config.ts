@@ -1,8 +1,8 @@
 import { SETTINGS, type Setting, variableOf } from "../../core/config/settings.ts";
 import type { SettingShown } from "../../core/startup/live-settings.ts";
 import { offsetAt } from "../../core/store/data/time-zone.ts";
-import { printable } from "../../platform/text.ts";
-import { drawTable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text/text.ts";
+import { drawTable } from "../../platform/text/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings, formatDefault, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi } from "../api-client.ts";

@@ -1,4 +1,4 @@
-import { printable } from "../../platform/text.ts";
+import { printable } from "../../platform/text/text.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { ONE_API_FLAG, resolveApis } from "../api-flags.ts";
 import { type Command, JSON_FLAG, printResult } from "../command.ts";

@@ -1,7 +1,7 @@
-import { type NodeSummary, partOf } from "../../core/membership/view/node-summaries.ts";
 import { describeBytes } from "../../core/placement/score.ts";
-import { printable } from "../../platform/text.ts";
-import { alignedRight, drawTable } from "../../platform/text-table.ts";
+import { type NodeSummary, partOf } from "../../core/status/node-summaries.ts";
+import { printable } from "../../platform/text/text.ts";
+import { alignedRight, drawTable } from "../../platform/text/text-table.ts";
 import type { RunningAgent } from "../../services/maintenance.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, ONE_API_FLAG, resolveApis } from "../api-flags.ts";

@@ -1,6 +1,6 @@
-import type { AgentScore } from "../../core/membership/view/agent-status.ts";
-import { printable } from "../../platform/text.ts";
-import { alignedRight, drawTable, type TextColumn } from "../../platform/text-table.ts";
+import type { AgentScore } from "../../core/status/agent-status.ts";
+import { printable } from "../../platform/text/text.ts";
+import { alignedRight, drawTable, type TextColumn } from "../../platform/text/text-table.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { type Command, JSON_FLAG, printLines } from "../command.ts";

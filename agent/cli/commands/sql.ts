@@ -1,6 +1,6 @@
 import { UNIT_MS } from "../../core/config/duration.ts";
-import { READ_LEVELS } from "../../core/replica/sql-service.ts";
-import { count } from "../../platform/count.ts";
+import { READ_LEVELS } from "../../core/datastore/sql-service.ts";
+import { count } from "../../platform/text/count.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, JSON_FLAG, parseChoice, printResult, UsageError } from "../command.ts";

@@ -1,8 +1,8 @@
 import { setTimeout as delay } from "node:timers/promises";
-import { describeHealth } from "../../core/membership/view/health.ts";
-import { describeProblem, needsAttention } from "../../core/membership/view/problems.ts";
-import { printable } from "../../platform/text.ts";
-import { LiveScreen } from "../../platform/text-table.ts";
+import { describeHealth } from "../../core/status/health.ts";
+import { describeProblem, needsAttention } from "../../core/status/problems.ts";
+import { printable } from "../../platform/text/text.ts";
+import { LiveScreen } from "../../platform/text/text-table.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { requestApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";

@@ -1,6 +1,6 @@
 import { UNIT_MS } from "../../core/config/duration.ts";
-import { printable } from "../../platform/text.ts";
-import { drawTable } from "../../platform/text-table.ts";
+import { printable } from "../../platform/text/text.ts";
+import { drawTable } from "../../platform/text/text-table.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import {

@@ -2,7 +2,7 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { appendFileSync, renameSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
-import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../core/status/agent-status.ts";
 import type { Scope, Task, Timeout } from "../../platform/async/scope.ts";
 import { readStatus } from "./dev-plan.ts";
 

@@ -3,7 +3,7 @@ import { readFile } from "node:fs/promises";
 import { parseEnv } from "node:util";
 import { formatHostPort } from "../../core/config/setting-kind.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
-import type { AgentScore } from "../../core/membership/view/agent-status.ts";
+import type { AgentScore } from "../../core/status/agent-status.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings } from "../agent-settings.ts";
 import { type ApiResponse, errorFromResponse, getApi } from "../api-client.ts";

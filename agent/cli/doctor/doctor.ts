@@ -1,12 +1,12 @@
 import { execFile } from "node:child_process";
 import { machine, release, type } from "node:os";
 import { promisify } from "node:util";
-import { needsAttention, type Problem } from "../../core/membership/view/problems.ts";
 import { LiveSettings } from "../../core/startup/live-settings.ts";
-import { count } from "../../platform/count.ts";
+import { needsAttention, type Problem } from "../../core/status/problems.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
-import { printable } from "../../platform/text.ts";
+import { count } from "../../platform/text/count.ts";
+import { printable } from "../../platform/text/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
 import { isAboutChange } from "../../services/fleet/site/change-problems.ts";

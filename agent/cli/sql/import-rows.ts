@@ -1,7 +1,7 @@
 import { createReadStream } from "node:fs";
 import { type CastingContext, parse } from "csv-parse";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
-import { count } from "../../platform/count.ts";
+import { count } from "../../platform/text/count.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { Progress } from "../transfer.ts";
 import type { SqlClient } from "./sql-client.ts";

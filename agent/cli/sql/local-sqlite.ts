@@ -1,5 +1,5 @@
 import { join } from "node:path";
-import { isDumpStatement } from "../../core/replica/services/write-plan.ts";
+import { isDumpStatement } from "../../core/datastore/services/write-plan.ts";
 import { SqliteError, toErrorResult } from "../../core/store/data/statement-error.ts";
 import type { PreparedStatement } from "../../core/store/engine/prepared-statement.ts";
 import { SqliteConnection } from "../../core/store/engine/sqlite-connection.ts";

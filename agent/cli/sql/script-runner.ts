@@ -1,4 +1,4 @@
-import { isPlainInsert, notUtf8 } from "../../core/replica/split-script.ts";
+import { isPlainInsert, notUtf8 } from "../../core/datastore/split-script.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
 import { readSqlShape } from "../../core/store/sql/sql-shape.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";

@@ -1,6 +1,6 @@
 import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../core/store/data/time-zone.ts";
+import { parseJson } from "../../platform/encoding/parse-json.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
-import { parseJson } from "../../platform/json/parse-json.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   type ApiResponse,

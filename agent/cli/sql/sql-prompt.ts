@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { type CompleterResult, createInterface, type Interface } from "node:readline";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
-import { printable } from "../../platform/text.ts";
+import { printable } from "../../platform/text/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { printLines, UsageError } from "../command.ts";
 import { SQL_MODES, type SqlMode } from "../sql-mode.ts";

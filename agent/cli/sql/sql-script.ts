@@ -1,4 +1,4 @@
-import { joinInserts } from "../../core/replica/split-script.ts";
+import { joinInserts } from "../../core/datastore/split-script.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../core/store/data/limits.ts";
 import { parseScopedPragma, readScopedPragma, type ScopedPragma } from "../../core/store/sql/pragma-check.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";

@@ -1,7 +1,7 @@
 import type { IncomingMessage } from "node:http";
 import { isSecretKind } from "../membership/own-kinds.ts";
-import { type AgentScore, type AgentStatus, checkReadiness } from "../membership/view/agent-status.ts";
-import { Services } from "../membership/view/service.ts";
+import { type AgentScore, type AgentStatus, checkReadiness } from "../status/agent-status.ts";
+import { Services } from "../status/service.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";

@@ -1,6 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import { writeToStream } from "mqtt-packet";
 import type { Context } from "../../platform/async/context.ts";
+import type { KeyRing } from "../../platform/crypto/cluster-key.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { ListenAddress } from "../../platform/listen.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
@@ -11,7 +12,6 @@ import { type BusLimits, DEFAULT_BUS_LIMITS } from "./bus-limits.ts";
 import { type DatagramHandler, Datagrams, type SendOptions } from "./datagrams/datagrams.ts";
 import { PathHealth } from "./datagrams/paths.ts";
 import { ClusterCipher, type DecryptFailure, type TlsPeer } from "./encryption/cluster-cipher.ts";
-import type { KeyRing } from "./encryption/keys.ts";
 import { Announcer } from "./mesh/announcer.ts";
 import { BrokerMesh } from "./mesh/broker-mesh.ts";
 import { type DuplicateIdentity, Epoch } from "./mesh/epoch.ts";

@@ -1,4 +1,4 @@
-import { list, nullable, struct, text, uint, view, where } from "../../platform/codec.ts";
+import { list, nullable, struct, text, uint, view, where } from "../../platform/encoding/codec.ts";
 import { EPOCH } from "./presence.ts";
 
 /**

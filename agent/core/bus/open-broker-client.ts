@@ -3,7 +3,7 @@ import { connect, type Socket } from "node:net";
 import type { IClientOptions } from "mqtt";
 import type { Clock } from "../../platform/clock.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
-import { withoutBrackets } from "../../platform/text.ts";
+import { withoutBrackets } from "../../platform/text/text.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { TlsClient } from "../tls/tls-client.ts";
 import { BrokerClient } from "./broker-client.ts";

@@ -10,7 +10,7 @@ import {
   uint,
   where,
   withFormat,
-} from "../../platform/codec.ts";
+} from "../../platform/encoding/codec.ts";
 import type { Random } from "../../platform/random.ts";
 import { isNodeId } from "./topics.ts";
 

@@ -1,5 +1,5 @@
 import * as v from "valibot";
-import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
+import { isJsonObject, type JsonObject } from "../../platform/encoding/codec.ts";
 import { didYouMean } from "./config-error.ts";
 import { PLAIN_NAME } from "./setting-kind.ts";
 

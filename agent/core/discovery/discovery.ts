@@ -2,7 +2,7 @@ import { lookup } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
 import type { Context } from "../../platform/async/context.ts";
 import type { Directory } from "../../platform/files/directory.ts";
-import { withoutBrackets } from "../../platform/text.ts";
+import { withoutBrackets } from "../../platform/text/text.ts";
 import { KnownBrokers } from "./known-brokers.ts";
 import type { Mdns, MdnsOptions } from "./mdns.ts";
 

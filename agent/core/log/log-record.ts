@@ -1,4 +1,4 @@
-import { list, struct, text } from "../../platform/codec.ts";
+import { list, struct, text } from "../../platform/encoding/codec.ts";
 import { invariant } from "../../platform/invariant.ts";
 import {
   type Configuration,

@@ -1,5 +1,5 @@
 import type { Context } from "../../platform/async/context.ts";
-import { bool, nullable, object, uint, withDefault } from "../../platform/codec.ts";
+import { bool, nullable, object, uint, withDefault } from "../../platform/encoding/codec.ts";
 import { type Random, randomHex } from "../../platform/random.ts";
 import type { Peer } from "../bus/mesh/peer-table.ts";
 import { nodeIdOf } from "../replica/member-id.ts";

@@ -1,4 +1,4 @@
-import { bool, lenientObject, uint } from "../../platform/codec.ts";
+import { bool, lenientObject, uint } from "../../platform/encoding/codec.ts";
 import type { Peer } from "../bus/mesh/peer-table.ts";
 
 /** Each newcomer (a node without a cluster) announces this in its presence, so that all newcomers choose the same founder. */

@@ -1,4 +1,4 @@
-import { struct, text, uint } from "../../platform/codec.ts";
+import { struct, text, uint } from "../../platform/encoding/codec.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Bus } from "../bus/bus.ts";

@@ -1,4 +1,4 @@
-import { parseJsonObject } from "../../platform/codec.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { KEY_RECORD_BODY } from "../security/keys/key-record.ts";
 import type { ObjectWrite } from "../store/data/objects.ts";
 

@@ -1,5 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
-import { isJsonObject } from "../../platform/codec.ts";
+import { isJsonObject } from "../../platform/encoding/codec.ts";
 import type { Measures } from "./measure/measures.ts";
 import { computeScore, describeBytes, type Score } from "./score.ts";
 

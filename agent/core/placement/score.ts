@@ -1,4 +1,4 @@
-import { count } from "../../platform/count.ts";
+import { count } from "../../platform/text/count.ts";
 import type { Measures } from "./measure/measures.ts";
 
 /**

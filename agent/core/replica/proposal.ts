@@ -1,4 +1,4 @@
-import { list, optional, struct, uint } from "../../platform/codec.ts";
+import { list, optional, struct, uint } from "../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { UNSTAMPED_COMMAND, type UnstampedCommand } from "../store/command.ts";
 import { checkKvRequest, KvError, type KvMethod, keyToString } from "../store/data/kv.ts";

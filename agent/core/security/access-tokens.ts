@@ -1,11 +1,11 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
 import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
-import { type Codec, json, list, object, optional, text, uint } from "../../platform/codec.ts";
+import { type Codec, json, list, object, optional, text, uint } from "../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { ObjectMirror } from "../replica/object-mirror.ts";
-import type { ObjectsService } from "../replica/objects-service.ts";
-import { isTopicFilter } from "../replica/topic-filter.ts";
+import { ObjectMirror } from "../datastore/object-mirror.ts";
+import type { ObjectsService } from "../datastore/objects-service.ts";
+import { isTopicFilter } from "../datastore/topic-filter.ts";
 
 /** Each valid access token is stored as an object of this kind, under the token's name, with an empty namespace and a JSON body. */
 const KIND = "access";

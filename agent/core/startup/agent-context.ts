@@ -1,9 +1,9 @@
 import type { Context } from "../../platform/async/context.ts";
 import type { Logger } from "../../platform/logger.ts";
-import type { ServiceManager } from "../../platform/service-manager.ts";
+import type { ServiceManager } from "../../platform/process/service-manager.ts";
 import type { Settings } from "../config/settings.ts";
-import type { Services } from "../membership/view/service.ts";
 import type { JoinToken } from "../security/keys/join-tokens.ts";
+import type { Services } from "../status/service.ts";
 import type { LiveSettings } from "./live-settings.ts";
 
 export interface AgentOptions {

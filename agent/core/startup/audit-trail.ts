@@ -1,10 +1,10 @@
 import type { Scope, Task } from "../../platform/async/scope.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
+import { RateLimiter } from "../../platform/limits/rate-limiter.ts";
 import { type LogFields, type Logger, type LogLevel, REJECTED_LOGIN } from "../../platform/logger.ts";
-import { RateLimiter } from "../../platform/rate-limiter.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import type { StreamService } from "../replica/stream-service.ts";
+import type { StreamService } from "../datastore/stream-service.ts";
 import { AUDIT_TOPIC } from "../store/data/stream.ts";
 
 /** The number of events that wait in memory while the cluster cannot store them. Later ones are only logged and counted. */

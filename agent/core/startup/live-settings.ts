@@ -3,7 +3,7 @@ import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { parseJsonObject } from "../../platform/codec.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { invariant } from "../../platform/invariant.ts";

@@ -1,7 +1,7 @@
 import type { Scope } from "../../platform/async/scope.ts";
-import type { ServiceManager } from "../../platform/service-manager.ts";
-import type { AgentStatus } from "../membership/view/agent-status.ts";
-import type { Service } from "../membership/view/service.ts";
+import type { ServiceManager } from "../../platform/process/service-manager.ts";
+import type { AgentStatus } from "../status/agent-status.ts";
+import type { Service } from "../status/service.ts";
 
 /** The number of keep-alives per watchdog period. Several are sent, so that losing one is harmless. */
 const FEEDS = 3;

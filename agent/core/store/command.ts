@@ -12,8 +12,8 @@ import {
   union,
   type Variants,
   where,
-} from "../../platform/codec.ts";
-import { FORMAT } from "../../platform/format.ts";
+} from "../../platform/encoding/codec.ts";
+import { FORMAT } from "../../platform/encoding/format.ts";
 import { OBJECT_KEY, STATEMENTS } from "./data/codecs.ts";
 import { KV_METHODS } from "./data/kv.ts";
 import type { ObjectWrite } from "./data/objects.ts";

@@ -6,7 +6,7 @@ import {
   type X509Certificate,
 } from "node:crypto";
 import { mapHashToField } from "@noble/curves/abstract/modular.js";
-import { derive, nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
+import { derive, nodeIdOfKey, publicKeyOf } from "../../platform/crypto/identity-key.ts";
 import {
   type CertificateContent,
   type CertificateName,

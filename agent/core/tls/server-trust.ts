@@ -11,7 +11,7 @@ import {
 } from "node:tls";
 import { promisify } from "node:util";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { isClockSynchronized } from "../../platform/clock-sync.ts";
+import { isClockSynchronized } from "../../platform/process/clock-sync.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 
 /*

@@ -1,7 +1,7 @@
 import { createHash, type KeyObject, randomBytes, sign } from "node:crypto";
 import { isIP, isIPv4 } from "node:net";
 import ipaddr from "ipaddr.js";
-import { withoutBrackets } from "../../platform/text.ts";
+import { withoutBrackets } from "../../platform/text/text.ts";
 
 /** A minimal ASN.1 DER writer (X.690) for certificates. Parsing is left to Node's OpenSSL. */
 const TAG = {

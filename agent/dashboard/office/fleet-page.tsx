@@ -1,5 +1,5 @@
 import { useEffect } from "preact/hooks";
-import { needsAttention } from "../../core/membership/view/problems.ts";
+import { needsAttention } from "../../core/status/problems.ts";
 import type { Counts, FleetView, SiteLine } from "../../head-office/database/views.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { formatCount, toneOf } from "./format.ts";

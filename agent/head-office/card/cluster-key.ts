@@ -2,9 +2,9 @@ import { readClusterKey } from "../../cli/agent-settings.ts";
 import type { ParsedArguments } from "../../cli/command.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { knownFleet } from "../fleet/fleet-file.ts";
-import { sitePaths } from "../fleet/secrets.ts";
-import { withBroker } from "../fleet/with-broker.ts";
+import { withBroker } from "../fleet/broker/with-broker.ts";
+import { knownFleet } from "../fleet/directory/fleet-file.ts";
+import { sitePaths } from "../fleet/directory/secrets.ts";
 import { fetchClusterKey } from "../remote/site.ts";
 
 /**

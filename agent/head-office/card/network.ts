@@ -4,7 +4,7 @@ import { Writable } from "node:stream";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { isHostAddress } from "../../core/config/address-range.ts";
 import { isHostName } from "../../core/config/setting-kind.ts";
-import { formatYaml } from "../fleet/document-file.ts";
+import { formatYaml } from "../fleet/directory/document-file.ts";
 
 export const NETWORK_FLAGS: readonly FlagSpec[] = [
   {

@@ -1,12 +1,12 @@
 import type { KeyObject } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { createProblem } from "../../core/membership/view/problems.ts";
-import { LOST_TOPIC } from "../../core/replica/stream-service.ts";
+import { LOST_TOPIC } from "../../core/datastore/stream-service.ts";
+import { createProblem } from "../../core/status/problems.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
-import { publicKeyOf } from "../../platform/identity-key.ts";
-import type { MetricsText, Sample } from "../../platform/metrics-text.ts";
-import { RateLimiter } from "../../platform/rate-limiter.ts";
+import { publicKeyOf } from "../../platform/crypto/identity-key.ts";
+import { RateLimiter } from "../../platform/limits/rate-limiter.ts";
+import type { MetricsText, Sample } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import {
   type Batch,
@@ -20,9 +20,9 @@ import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
 import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { REFRESH_MS } from "../database/read-views.ts";
-import { type FleetBroker, openReport } from "../fleet/fleet-broker.ts";
-import { FLEET_FILE, keyIdsOf } from "../fleet/fleet-file.ts";
-import { Resender } from "../fleet/resender.ts";
+import { type FleetBroker, openReport } from "../fleet/broker/fleet-broker.ts";
+import { FLEET_FILE, keyIdsOf } from "../fleet/directory/fleet-file.ts";
+import { Resender } from "../fleet/rollout/resender.ts";
 import { type SiteStatus, summarizeSite } from "../fleet/show-sites.ts";
 import type { Sink } from "./sink.ts";
 

@@ -6,15 +6,15 @@ import { isSameSecret, parseAuthorization } from "../../core/security/access-tok
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
-import { MetricsText } from "../../platform/metrics-text.ts";
+import { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { OfficeStore } from "../database/office-store.ts";
 import { readFleetView, readSiteView } from "../database/read-views.ts";
 import type { FleetView } from "../database/views.ts";
-import { knownFleet } from "../fleet/fleet-file.ts";
-import { readPublished } from "../fleet/published.ts";
-import { runningStepOf } from "../fleet/rollout.ts";
-import { readPassword } from "../fleet/secrets.ts";
+import { readPublished } from "../fleet/broker/published.ts";
+import { knownFleet } from "../fleet/directory/fleet-file.ts";
+import { readPassword } from "../fleet/directory/secrets.ts";
+import { runningStepOf } from "../fleet/rollout/rollout.ts";
 import type { Collector } from "./collector.ts";
 
 export const DEFAULT_ADDRESS = "127.0.0.1:4100";

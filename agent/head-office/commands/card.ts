@@ -2,7 +2,7 @@ import { type Command, JSON_FLAG } from "../../cli/command.ts";
 import { NETWORK_FLAGS } from "../card/network.ts";
 import { PACKAGE_FLAGS } from "../card/packages.ts";
 import { prepareCard } from "../card/prepare-card.ts";
-import { LOGIN_FLAGS } from "../fleet/with-broker.ts";
+import { LOGIN_FLAGS } from "../fleet/broker/with-broker.ts";
 
 export const cardCommand: Command = {
   name: "card",

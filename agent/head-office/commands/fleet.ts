@@ -4,13 +4,13 @@ import { QUERY_FLAGS, query } from "../collector/query.ts";
 import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
 import { DEFAULT_ADDRESS, TOKEN_FILE } from "../collector/web-server.ts";
 import { DEFAULT_FILE } from "../database/sqlite-file.ts";
+import { BROKER_FLAGS, LOGIN_FLAGS } from "../fleet/broker/with-broker.ts";
+import { exclusively } from "../fleet/directory/fleet-file.ts";
+import { COLLECTOR_KEY, FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
-import { exclusively } from "../fleet/fleet-file.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
 import { get, plan, publish, seal } from "../fleet/publish.ts";
-import { COLLECTOR_KEY, FLEET_KEY } from "../fleet/secrets.ts";
 import { showSites } from "../fleet/show-sites.ts";
-import { BROKER_FLAGS, LOGIN_FLAGS } from "../fleet/with-broker.ts";
 
 import { SKIP } from "./rollout.ts";
 

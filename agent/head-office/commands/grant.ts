@@ -1,8 +1,8 @@
 import { type CommandGroup, JSON_FLAG } from "../../cli/command.ts";
-import { exclusively } from "../fleet/fleet-file.ts";
+import { BROKER_FLAGS } from "../fleet/broker/with-broker.ts";
+import { exclusively } from "../fleet/directory/fleet-file.ts";
+import { FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { GRANT_FLAGS, grant, listGrants, revoke } from "../fleet/grants.ts";
-import { FLEET_KEY } from "../fleet/secrets.ts";
-import { BROKER_FLAGS } from "../fleet/with-broker.ts";
 
 export const grantCommand: CommandGroup = {
   name: "grant",

@@ -1,9 +1,9 @@
 import type { CommandGroup, FlagSpec } from "../../cli/command.ts";
-import { exclusively } from "../fleet/fleet-file.ts";
+import { BROKER_FLAGS } from "../fleet/broker/with-broker.ts";
+import { exclusively } from "../fleet/directory/fleet-file.ts";
+import { FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { prepare } from "../fleet/publish.ts";
-import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout-run.ts";
-import { FLEET_KEY } from "../fleet/secrets.ts";
-import { BROKER_FLAGS } from "../fleet/with-broker.ts";
+import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout/rollout-run.ts";
 
 export const SKIP: FlagSpec = {
   name: "skip",

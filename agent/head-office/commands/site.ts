@@ -11,11 +11,11 @@ import {
 import { YES_FLAG } from "../../cli/confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { printable } from "../../platform/text.ts";
+import { printable } from "../../platform/text/text.ts";
+import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY } from "../fleet/broker/with-broker.ts";
+import { exclusively } from "../fleet/directory/fleet-file.ts";
+import { GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
-import { exclusively } from "../fleet/fleet-file.ts";
-import { GRANT_KEY } from "../fleet/secrets.ts";
-import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY } from "../fleet/with-broker.ts";
 import { CONNECT_FLAGS, connect } from "../remote/connect.ts";
 import { stolen } from "../remote/stolen.ts";
 

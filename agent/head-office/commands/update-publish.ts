@@ -3,14 +3,14 @@ import { join } from "node:path";
 import { type Command, JSON_FLAG, printResult, UsageError } from "../../cli/command.ts";
 import { durationFlag } from "../../cli/duration-flag.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
-import { parseJsonObject } from "../../platform/codec.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { type ChannelDocument, parseChannel } from "../../services/fleet/document/channel-document.ts";
 import { signJson } from "../../services/fleet/signature.ts";
 import { KUBERNETES_PACKAGE, minorOf } from "../../services/update/readiness.ts";
 import { type Listed, listArtifact, withSoftware } from "../fleet/build-artifact.ts";
-import { artifactKeyFlag } from "../fleet/secrets.ts";
+import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
 
 const KEY = artifactKeyFlag();
 const EXPIRES = durationFlag({

@@ -15,11 +15,11 @@ import {
   writeArtifact,
 } from "../../services/fleet/artifact.ts";
 import { parseTrustedKey, verifySigned } from "../../services/fleet/signature.ts";
+import { BROKER_FLAGS } from "../fleet/broker/with-broker.ts";
 import { BUILD_FLAGS, buildFromFiles, describeBuild, signed } from "../fleet/build-artifact.ts";
-import { exclusively } from "../fleet/fleet-file.ts";
+import { exclusively } from "../fleet/directory/fleet-file.ts";
+import { artifactKeyFlag, FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { ARTIFACT_KEY, add, deploy, ENTRY_FLAGS } from "../fleet/install.ts";
-import { artifactKeyFlag, FLEET_KEY } from "../fleet/secrets.ts";
-import { BROKER_FLAGS } from "../fleet/with-broker.ts";
 import { RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
 import { publishCommand } from "./update-publish.ts";
 

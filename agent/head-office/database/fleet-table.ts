@@ -10,7 +10,7 @@ import {
   toPlain,
 } from "../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
-import { parseJsonObject } from "../../platform/codec.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import {
   approximate,
   columnNameOf,

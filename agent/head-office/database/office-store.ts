@@ -1,9 +1,9 @@
-import { LOST_TOPIC } from "../../core/replica/stream-service.ts";
+import { LOST_TOPIC } from "../../core/datastore/stream-service.ts";
 import { asciiLowerCase, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import type { Clock } from "../../platform/clock.ts";
-import { parseJsonObject } from "../../platform/codec.ts";
-import { count } from "../../platform/count.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { invariant } from "../../platform/invariant.ts";
+import { count } from "../../platform/text/count.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type Batch, type Receipt, type SentMessage, STORED } from "../../services/fleet/private-message.ts";
 import { type Cells, type Database, storable, storableJson, type Transaction } from "./database.ts";

@@ -20,8 +20,8 @@ import {
   text,
   uint,
   where,
-} from "../../platform/codec.ts";
-import { parseJson } from "../../platform/json/parse-json.ts";
+} from "../../platform/encoding/codec.ts";
+import { parseJson } from "../../platform/encoding/parse-json.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { ID_LIMIT, type SentMessage } from "../../services/fleet/private-message.ts";
 

@@ -1,7 +1,7 @@
-import { atDesk } from "../../core/membership/view/problems.ts";
+import { atDesk } from "../../core/status/problems.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { parseProblems } from "../../services/fleet/site/reported-problems.ts";
-import type { RunningStep } from "../fleet/rollout.ts";
+import type { RunningStep } from "../fleet/rollout/rollout.ts";
 import { type Cell, type Cells, storable, type Transaction } from "./database.ts";
 import { SiteStream, type TableState } from "./site-stream.ts";
 import type { Counts, FleetView, SiteLine, SiteView, TableView } from "./views.ts";

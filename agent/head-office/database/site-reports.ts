@@ -1,5 +1,5 @@
 import { describeSoftware } from "../../cli/format-status.ts";
-import type { Problem } from "../../core/membership/view/problems.ts";
+import type { Problem } from "../../core/status/problems.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { rankOf, type SiteStatus } from "../fleet/show-sites.ts";
 import { type Cell, type Cells, storable, storableJson, type Transaction } from "./database.ts";

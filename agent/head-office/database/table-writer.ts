@@ -2,7 +2,7 @@ import { isDeepStrictEqual } from "node:util";
 import type { Column, RowChange, TableChange } from "../../core/store/data/row-change.ts";
 import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { KEY_COLUMNS_MAX } from "../../core/store/stream/capture-sql.ts";
-import { count } from "../../platform/count.ts";
+import { count } from "../../platform/text/count.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Batch, SentMessage } from "../../services/fleet/private-message.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";

@@ -1,4 +1,4 @@
-import type { Problem } from "../../core/membership/view/problems.ts";
+import type { Problem } from "../../core/status/problems.ts";
 
 /** The JSON that the collector serves to head office's page. Times are in milliseconds since 1970. */
 

@@ -2,7 +2,7 @@ import { type ParsedArguments, parseChoice, printResult, UsageError } from "../.
 import { readDeviceFlags } from "../../cli/device-flags.ts";
 import { hashAccessToken, newAccessToken, parseTokenName } from "../../core/security/access-tokens.ts";
 import { DEVICE_ROLES } from "../../services/fleet/document/fleet-document.ts";
-import { DOCUMENT_FILE, editDocument } from "./document-file.ts";
+import { DOCUMENT_FILE, editDocument } from "./directory/document-file.ts";
 
 /** Creates a token for MQTT devices, writes its hash into a document file, and prints the token. With a password, there is no token. */
 export async function createDeviceToken(args: ParsedArguments): Promise<void> {

@@ -6,7 +6,7 @@ import type { CheckResult } from "../../cli/doctor/checks.ts";
 import { isProblem, type Outcome, ok, problemsOr, skipped } from "../../cli/doctor/diagnose.ts";
 import { printResults } from "../../cli/doctor/doctor.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
+import { createProblem, type Problem } from "../../core/status/problems.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { BrokerAccess } from "../../services/fleet/broker-stream.ts";
 import { parseBrokerUrl } from "../../services/fleet/broker-url.ts";
@@ -15,11 +15,11 @@ import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { PRIVATE_BYTES_MAX } from "../../services/fleet/private-message.ts";
 import { parseEnrolment } from "../../services/fleet/site/enrolment.ts";
 import { fleetTopics, SITE_READS } from "../../services/fleet/site/uplink.ts";
-import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
-import { Probe, SILENCE_MS } from "./probe.ts";
-import { Published } from "./published.ts";
-import { passwordPath, sitePaths } from "./secrets.ts";
-import { findOfficeLogin, resolveBroker } from "./with-broker.ts";
+import { Probe, SILENCE_MS } from "./broker/probe.ts";
+import { Published } from "./broker/published.ts";
+import { findOfficeLogin, resolveBroker } from "./broker/with-broker.ts";
+import { type Fleet, knownFleet, knownSite } from "./directory/fleet-file.ts";
+import { passwordPath, sitePaths } from "./directory/secrets.ts";
 
 export const BROKER_NODE: FlagSpec = {
   name: "node",

@@ -8,8 +8,8 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { type Order, signOrder } from "../../services/fleet/order.ts";
 import { idOfKey, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { ENROLMENT_BYTES_MAX } from "../../services/fleet/site/fleet-objects.ts";
-import { FLEET_FILE, type Fleet, knownFleet, knownSite, toText, writeFleet } from "./fleet-file.ts";
-import { readGrantKey } from "./grants.ts";
+import { parseSiteBroker, readBrokerCa, readConnectionOptions } from "./broker/with-broker.ts";
+import { FLEET_FILE, type Fleet, knownFleet, knownSite, toText, writeFleet } from "./directory/fleet-file.ts";
 import {
   newPassword,
   OFFICE_USERS,
@@ -18,10 +18,10 @@ import {
   SECRET_MODE,
   SECRETS,
   sitePaths,
-} from "./secrets.ts";
-import { assertServerPresent, COPY_SERVER, letIn, listPrivilegedUsers } from "./server.ts";
-import { describeSites } from "./site-progress.ts";
-import { parseSiteBroker, readBrokerCa, readConnectionOptions } from "./with-broker.ts";
+} from "./directory/secrets.ts";
+import { assertServerPresent, COPY_SERVER, letIn, listPrivilegedUsers } from "./directory/server.ts";
+import { readGrantKey } from "./grants.ts";
+import { describeSites } from "./rollout/site-progress.ts";
 
 const CONSOLE_PASSWORD_BYTES = 10;
 

@@ -14,11 +14,11 @@ import { didYouMean } from "../../core/config/config-error.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { ROLES } from "../../core/security/access-tokens.ts";
-import { decryptWith, encryptFor } from "../../core/security/keys/wrapped-key.ts";
-import { json, nullable, object, text } from "../../platform/codec.ts";
+import { publicKeyOf } from "../../platform/crypto/identity-key.ts";
+import { decryptWith, encryptFor } from "../../platform/crypto/wrapped-key.ts";
+import { json, nullable, object, text } from "../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { publicKeyOf } from "../../platform/identity-key.ts";
-import { drawTable } from "../../platform/text-table.ts";
+import { drawTable } from "../../platform/text/text-table.ts";
 import { isTrivetError, TrivetError, unlessInvalid } from "../../platform/trivet-error.ts";
 import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
 import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
@@ -30,12 +30,12 @@ import {
   signGrant,
   signRevocations,
 } from "../../services/fleet/tunnel/grant.ts";
-import type { FleetBroker } from "./fleet-broker.ts";
-import { FLEET_FILE, type Fleet, keyIdsOf, knownFleet, writeFleet } from "./fleet-file.ts";
-import { FLEET_KEY, GRANT_KEY, newPassword, OWN_GRANT, OWN_KEY } from "./secrets.ts";
-import { assertServerPresent, COPY_SERVER, setPersonLogin } from "./server.ts";
-import { describeSites } from "./site-progress.ts";
-import { parseSitesFlag, withBroker } from "./with-broker.ts";
+import type { FleetBroker } from "./broker/fleet-broker.ts";
+import { parseSitesFlag, withBroker } from "./broker/with-broker.ts";
+import { FLEET_FILE, type Fleet, keyIdsOf, knownFleet, writeFleet } from "./directory/fleet-file.ts";
+import { FLEET_KEY, GRANT_KEY, newPassword, OWN_GRANT, OWN_KEY } from "./directory/secrets.ts";
+import { assertServerPresent, COPY_SERVER, setPersonLogin } from "./directory/server.ts";
+import { describeSites } from "./rollout/site-progress.ts";
 
 /** A grant must fit into a tunnel's `Hello`, where its quotes are escaped. */
 const SITES_BYTES_MAX = 32 * 1024;

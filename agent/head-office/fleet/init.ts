@@ -8,12 +8,12 @@ import { UNIT_MS } from "../../core/config/duration.ts";
 import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../platform/listen.ts";
-import { withoutBrackets } from "../../platform/text.ts";
+import { withoutBrackets } from "../../platform/text/text.ts";
 import { formatKeyLine } from "../../services/fleet/signature.ts";
-import { DOCUMENT_FILE, formatYaml } from "./document-file.ts";
-import { SCHEMA_COMMENT, SCHEMA_FILE, writeEditorSchema } from "./editor-schema.ts";
-import { FLEET_FILE, type Fleet, writeFleet } from "./fleet-file.ts";
-import { issueGrant } from "./grants.ts";
+import { parseSiteBroker, publicPem, readBrokerCa } from "./broker/with-broker.ts";
+import { DOCUMENT_FILE, formatYaml } from "./directory/document-file.ts";
+import { SCHEMA_COMMENT, SCHEMA_FILE, writeEditorSchema } from "./directory/editor-schema.ts";
+import { FLEET_FILE, type Fleet, writeFleet } from "./directory/fleet-file.ts";
 import {
   artifactKeyFlag,
   COLLECTOR_KEY,
@@ -26,9 +26,9 @@ import {
   passwordPath,
   SECRET_MODE,
   SECRETS,
-} from "./secrets.ts";
-import { SERVER, writeServer } from "./server.ts";
-import { parseSiteBroker, publicPem, readBrokerCa } from "./with-broker.ts";
+} from "./directory/secrets.ts";
+import { SERVER, writeServer } from "./directory/server.ts";
+import { issueGrant } from "./grants.ts";
 
 /** The flags for an operator who already has servers. */
 const OWN_SERVER_FLAGS: readonly FlagSpec[] = [

@@ -19,17 +19,17 @@ import {
   openDocument,
   signDocument,
 } from "../../services/fleet/document/fleet-document.ts";
+import type { FleetBroker } from "./broker/fleet-broker.ts";
+import { parseSitesFlag, withBroker } from "./broker/with-broker.ts";
 import { buildFromFiles, describeBuild, type Listed, listArtifact, withSoftware } from "./build-artifact.ts";
-import { DOCUMENT_FILE, editDocument, parseDocument, recordVersion } from "./document-file.ts";
-import type { FleetBroker } from "./fleet-broker.ts";
-import { exclusively, type Fleet, knownFleet, readFleet } from "./fleet-file.ts";
+import { DOCUMENT_FILE, editDocument, parseDocument, recordVersion } from "./directory/document-file.ts";
+import { exclusively, type Fleet, knownFleet, readFleet } from "./directory/fleet-file.ts";
+import { artifactKeyFlag } from "./directory/secrets.ts";
+import { assertServerPresent, SERVER, UPDATES } from "./directory/server.ts";
 import { assertKnown, parseShares, writeRollout } from "./publish.ts";
-import { assertFinished, bytesOf, lastStepOf } from "./rollout.ts";
-import { log, parseRunFlags, rollOut } from "./rollout-run.ts";
-import { artifactKeyFlag } from "./secrets.ts";
-import { assertServerPresent, SERVER, UPDATES } from "./server.ts";
+import { assertFinished, bytesOf, lastStepOf } from "./rollout/rollout.ts";
+import { log, parseRunFlags, rollOut } from "./rollout/rollout-run.ts";
 import { nextVersion, readSigners } from "./signers.ts";
-import { parseSitesFlag, withBroker } from "./with-broker.ts";
 
 export const ARTIFACT_KEY = artifactKeyFlag("artifact-key");
 

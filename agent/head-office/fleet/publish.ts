@@ -12,12 +12,19 @@ import { desiredBroker } from "../../services/fleet/document/desired-state.ts";
 import { type FleetDocument, sealValue, signDocument } from "../../services/fleet/document/fleet-document.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
-import { DOCUMENT_FILE, formatYaml, parseDocument, recordVersion, UNPUBLISHED } from "./document-file.ts";
-import { refreshEditorSchema } from "./editor-schema.ts";
-import type { FleetBroker } from "./fleet-broker.ts";
-import { type Fleet, knownFleet, toText, writeFleet } from "./fleet-file.ts";
+import type { FleetBroker } from "./broker/fleet-broker.ts";
+import { parseSitesFlag, publicPem, readConnectionOptions, withBroker } from "./broker/with-broker.ts";
+import {
+  DOCUMENT_FILE,
+  formatYaml,
+  parseDocument,
+  recordVersion,
+  UNPUBLISHED,
+} from "./directory/document-file.ts";
+import { refreshEditorSchema } from "./directory/editor-schema.ts";
+import { type Fleet, knownFleet, toText, writeFleet } from "./directory/fleet-file.ts";
 import { publishRevocations } from "./grants.ts";
-import { describeChanges, planChange } from "./plan-change.ts";
+import { describeChanges, planChange } from "./rollout/plan-change.ts";
 import {
   assertFinished,
   entriesOf,
@@ -26,10 +33,9 @@ import {
   type Rollout,
   type RolloutOptions,
   withoutRollout,
-} from "./rollout.ts";
+} from "./rollout/rollout.ts";
+import { describeProgress, progressOf, sentDocument, sitesAt } from "./rollout/site-progress.ts";
 import { assertAcceptable, isImplausible, nextVersion, readSigners } from "./signers.ts";
-import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
-import { parseSitesFlag, publicPem, readConnectionOptions, withBroker } from "./with-broker.ts";
 
 const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
 

@@ -7,18 +7,18 @@ import {
   needsAttention,
   type Problem,
   worstFirst,
-} from "../../core/membership/view/problems.ts";
-import { count } from "../../platform/count.ts";
-import { printable } from "../../platform/text.ts";
-import { drawTable } from "../../platform/text-table.ts";
+} from "../../core/status/problems.ts";
+import { count } from "../../platform/text/count.ts";
+import { printable } from "../../platform/text/text.ts";
+import { drawTable } from "../../platform/text/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { healthOf } from "../../services/fleet/site/reported-problems.ts";
-import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
-import { keyIdsOf, knownSite } from "./fleet-file.ts";
-import { Resender } from "./resender.ts";
-import { describeSites } from "./site-progress.ts";
-import { withBroker } from "./with-broker.ts";
+import type { FleetBroker, PolledSite } from "./broker/fleet-broker.ts";
+import { withBroker } from "./broker/with-broker.ts";
+import { keyIdsOf, knownSite } from "./directory/fleet-file.ts";
+import { Resender } from "./rollout/resender.ts";
+import { describeSites } from "./rollout/site-progress.ts";
 
 /** The problems that only head office can see. */
 const HIJACKED = createProblem(

@@ -5,10 +5,10 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { FleetDocument } from "../../services/fleet/document/fleet-document.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
-import type { PolledSite } from "./fleet-broker.ts";
-import { type Fleet, keyIdsOf } from "./fleet-file.ts";
-import { FLEET_KEY } from "./secrets.ts";
-import { describeSites } from "./site-progress.ts";
+import type { PolledSite } from "./broker/fleet-broker.ts";
+import { type Fleet, keyIdsOf } from "./directory/fleet-file.ts";
+import { FLEET_KEY } from "./directory/secrets.ts";
+import { describeSites } from "./rollout/site-progress.ts";
 
 /** Document versions are roughly Unix times in seconds. No real clock exceeds this limit, but an attacker with a stolen key might. */
 const PLAUSIBLE_VERSION_MAX = 2 ** 40;

@@ -8,7 +8,7 @@ import { responseTo } from "../../platform/async/http-response.ts";
 import { publicCode } from "../../platform/errors.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { knownFleet, knownSite } from "../fleet/fleet-file.ts";
+import { knownFleet, knownSite } from "../fleet/directory/fleet-file.ts";
 import { LOOPBACK, withKubernetesProxy } from "./kubernetes-proxy.ts";
 import { NODE_FLAG } from "./run-at-sites.ts";
 import { Site } from "./site.ts";

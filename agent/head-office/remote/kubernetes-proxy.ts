@@ -8,8 +8,8 @@ import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { splice } from "../../services/fleet/tunnel/protocol.ts";
 import { buildKubeconfig, KubernetesAuthority } from "../../services/kubernetes/authority.ts";
-import { formatYaml } from "../fleet/document-file.ts";
-import { SECRET_MODE } from "../fleet/secrets.ts";
+import { formatYaml } from "../fleet/directory/document-file.ts";
+import { SECRET_MODE } from "../fleet/directory/secrets.ts";
 
 export const LOOPBACK = { host: "127.0.0.1", port: 0 };
 

@@ -12,10 +12,10 @@ import {
 } from "../../cli/command.ts";
 import { formatResult, SQL_MODES } from "../../cli/sql-mode.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { printable } from "../../platform/text.ts";
+import { printable } from "../../platform/text/text.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import { knownFleet } from "../fleet/fleet-file.ts";
-import { LOGIN_FLAGS, parseSitesFlag } from "../fleet/with-broker.ts";
+import { LOGIN_FLAGS, parseSitesFlag } from "../fleet/broker/with-broker.ts";
+import { knownFleet } from "../fleet/directory/fleet-file.ts";
 import { Site } from "./site.ts";
 import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
 

@@ -9,7 +9,7 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { TunnelService } from "../../services/fleet/tunnel/protocol.ts";
-import { isRetiredKey, retireClusterKey, SECRET_MODE, sitePaths } from "../fleet/secrets.ts";
+import { isRetiredKey, retireClusterKey, SECRET_MODE, sitePaths } from "../fleet/directory/secrets.ts";
 import { withKubernetesProxy } from "./kubernetes-proxy.ts";
 import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
 

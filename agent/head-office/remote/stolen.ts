@@ -3,16 +3,16 @@ import { type ParsedArguments, printResult, UsageError } from "../../cli/command
 import { askToType, canAsk, LOCKED_OUT } from "../../cli/confirm.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
-import { printable } from "../../platform/text.ts";
+import { printable } from "../../platform/text/text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { type FleetDocument, isSealedValue } from "../../services/fleet/document/fleet-document.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
+import { openReport } from "../fleet/broker/fleet-broker.ts";
+import { withBroker } from "../fleet/broker/with-broker.ts";
+import { FLEET_FILE, knownFleet, knownSite } from "../fleet/directory/fleet-file.ts";
+import { isRetiredKey, retireClusterKey, sitePaths } from "../fleet/directory/secrets.ts";
 import { replaceCredentials } from "../fleet/enrol.ts";
-import { openReport } from "../fleet/fleet-broker.ts";
-import { FLEET_FILE, knownFleet, knownSite } from "../fleet/fleet-file.ts";
-import { isRetiredKey, retireClusterKey, sitePaths } from "../fleet/secrets.ts";
-import { withBroker } from "../fleet/with-broker.ts";
 import { fetchClusterKey } from "./site.ts";
 
 /** Disables a site's credentials, and makes new ones for its next card. It needs no answer from the site. */

@@ -18,12 +18,12 @@ import {
   writeMessage,
 } from "../../services/fleet/tunnel/protocol.ts";
 import { ReliableStream, type Segment, SILENCE_MS } from "../../services/fleet/tunnel/reliable-stream.ts";
-import type { FleetBroker } from "../fleet/fleet-broker.ts";
-import { FLEET_FILE, knownFleet } from "../fleet/fleet-file.ts";
+import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
+import { withBroker, withBrokerLogin } from "../fleet/broker/with-broker.ts";
+import { FLEET_FILE, knownFleet } from "../fleet/directory/fleet-file.ts";
+import { SECRETS } from "../fleet/directory/secrets.ts";
+import { usersOf } from "../fleet/directory/server.ts";
 import { type Person, readPerson } from "../fleet/grants.ts";
-import { SECRETS } from "../fleet/secrets.ts";
-import { usersOf } from "../fleet/server.ts";
-import { withBroker, withBrokerLogin } from "../fleet/with-broker.ts";
 
 const TUNNEL_ID_BYTES = 8;
 const [USER_WAIT_MS, USER_RETRY_MS] = [60_000, 200];

@@ -5,7 +5,7 @@ import {
   generateKeyPairSync,
   type KeyObject,
 } from "node:crypto";
-import { importPublicKey } from "../identity-key.ts";
+import { importPublicKey } from "./identity-key.ts";
 
 /** The prefixes that turn a raw 32-byte X25519 key (RFC 7748) into DER. Two processes use such keys to agree on a shared secret. */
 const SPKI_HEAD = Buffer.from("302a300506032b656e032100", "hex");

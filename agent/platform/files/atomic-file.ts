@@ -1,7 +1,7 @@
 import { createHash } from "node:crypto";
 import { chmod, rename, rm, stat, writeFile } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
-import { anyObject, type Codec, convert, json, object, text, where, withFormat } from "../codec.ts";
+import { anyObject, type Codec, convert, json, object, text, where, withFormat } from "../encoding/codec.ts";
 import { isTrivetError } from "../trivet-error.ts";
 import { type Directory, isMediumError } from "./directory.ts";
 

@@ -1,6 +1,6 @@
 import { cp, mkdir, open, readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
-import { parseJsonObject } from "../../platform/codec.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import { type Directory, isDiskFullError } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";

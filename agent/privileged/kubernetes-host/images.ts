@@ -7,7 +7,7 @@ import { pipeline, Readable } from "node:stream";
 import { createGunzip } from "node:zlib";
 import { packTar } from "modern-tar";
 import { packTar as packArchive } from "modern-tar/fs";
-import { parseJsonObject } from "../../platform/codec.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";

@@ -1,12 +1,12 @@
 import { readdir, rename, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import type { Settings } from "../../core/config/settings.ts";
-import type { DatabaseService } from "../../core/replica/sql-service.ts";
+import type { DatabaseService } from "../../core/datastore/sql-service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { formatTimeStamp, parseTimeStamp } from "../../platform/clock.ts";
 import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
-import type { MetricsText } from "../../platform/metrics-text.ts";
+import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { BackupReport, BackupTarget } from "./scheduled-backups.ts";
 

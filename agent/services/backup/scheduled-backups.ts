@@ -1,10 +1,10 @@
 import type { Settings } from "../../core/config/settings.ts";
-import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
-import type { Service } from "../../core/membership/view/service.ts";
+import { createProblem, type Problem } from "../../core/status/problems.ts";
+import type { Service } from "../../core/status/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
-import type { MetricsText } from "../../platform/metrics-text.ts";
+import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 
 /** The delay after the first failed backup. It doubles with each further failure. */

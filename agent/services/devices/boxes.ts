@@ -3,7 +3,7 @@ import type { Account } from "../../core/store/data/stream.ts";
 import { sizeOf } from "../../core/store/data/stream.ts";
 import { ACCOUNT } from "../../core/store/data/stream-request.ts";
 import type { Context } from "../../platform/async/context.ts";
-import { bool, bytes, list, nullable, text, uint, union } from "../../platform/codec.ts";
+import { bool, bytes, list, nullable, text, uint, union } from "../../platform/encoding/codec.ts";
 import { type BrokerPresence, DEVICES, findBrokers } from "./brokers.ts";
 import type { Details, Message } from "./protocol.ts";
 

@@ -1,5 +1,5 @@
 import type { Bus } from "../../core/bus/bus.ts";
-import { lenientList, object, text, uint } from "../../platform/codec.ts";
+import { lenientList, object, text, uint } from "../../platform/encoding/codec.ts";
 import { unlessInvalid } from "../../platform/trivet-error.ts";
 
 /** The name of the devices' broker in a node's presence. It is also the kind of the datagrams between such brokers. */

@@ -1,5 +1,5 @@
 import { randomUUID } from "node:crypto";
-import { matchesTopic } from "../../core/replica/topic-filter.ts";
+import { matchesTopic } from "../../core/datastore/topic-filter.ts";
 import type { NewMessage, Will, WillHolder } from "../../core/store/data/stream.ts";
 import { BYTES_PER_PACKET, type Connection } from "./connection.ts";
 import { covers, type Grant } from "./logins.ts";

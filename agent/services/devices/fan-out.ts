@@ -1,4 +1,4 @@
-import type { StreamService } from "../../core/replica/stream-service.ts";
+import type { StreamService } from "../../core/datastore/stream-service.ts";
 import { sizeOf } from "../../core/store/data/stream.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";

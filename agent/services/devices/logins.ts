@@ -1,7 +1,7 @@
 import { createHmac, randomBytes } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { LRUCache } from "lru-cache";
-import { matchesTopic } from "../../core/replica/topic-filter.ts";
+import { matchesTopic } from "../../core/datastore/topic-filter.ts";
 import {
   type AccessTokens,
   DEFAULT_SHARE,

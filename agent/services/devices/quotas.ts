@@ -4,7 +4,7 @@ import { type Account, type Exceeded, findExceeded, type Quota } from "../../cor
 import type { Context } from "../../platform/async/context.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Clock } from "../../platform/clock.ts";
-import { TokenBucket } from "../../platform/token-bucket.ts";
+import { TokenBucket } from "../../platform/limits/token-bucket.ts";
 import { MqttError } from "./protocol.ts";
 
 /** The limits of one box. The store enforces those of the site. */

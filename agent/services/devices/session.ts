@@ -1,4 +1,4 @@
-import type { StreamService } from "../../core/replica/stream-service.ts";
+import type { StreamService } from "../../core/datastore/stream-service.ts";
 import type {
   Account,
   Exceeded,
@@ -9,7 +9,7 @@ import type {
 } from "../../core/store/data/stream.ts";
 import { sizeOf } from "../../core/store/data/stream.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
-import { bool, list, struct, text, uint } from "../../platform/codec.ts";
+import { bool, list, struct, text, uint } from "../../platform/encoding/codec.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { Boxes } from "./boxes.ts";

@@ -3,11 +3,11 @@ import {
   LOST_TOPIC,
   type StreamMessage,
   type StreamService,
-} from "../../core/replica/stream-service.ts";
-import { matchesTopic } from "../../core/replica/topic-filter.ts";
+} from "../../core/datastore/stream-service.ts";
+import { matchesTopic } from "../../core/datastore/topic-filter.ts";
 import { sizeOf } from "../../core/store/data/stream.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
-import { ownBytes } from "../../platform/codec.ts";
+import { ownBytes } from "../../platform/encoding/codec.ts";
 import type { FanOut, Receiver } from "./fan-out.ts";
 import { FilterTree } from "./filter-tree.ts";
 import type { Outlet } from "./outlet.ts";

@@ -1,8 +1,8 @@
 import type { Bus } from "../../core/bus/bus.ts";
-import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
-import type { Service } from "../../core/membership/view/service.ts";
-import type { StreamService } from "../../core/replica/stream-service.ts";
+import type { StreamService } from "../../core/datastore/stream-service.ts";
 import type { AccessTokens } from "../../core/security/access-tokens.ts";
+import type { AgentStatus } from "../../core/status/agent-status.ts";
+import type { Service } from "../../core/status/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";

@@ -1,5 +1,5 @@
+import type { StreamService } from "../../core/datastore/stream-service.ts";
 import { BATCH_WEIGHT_MAX, weightOf } from "../../core/replica/batch-weight.ts";
-import type { StreamService } from "../../core/replica/stream-service.ts";
 import type { StepResult, StreamStep } from "../../core/store/data/stream.ts";
 import type { Scope, Task, Timeout } from "../../platform/async/scope.ts";
 import { nextTurn } from "../../platform/clock.ts";

@@ -1,10 +1,10 @@
-import type { KvService } from "../../core/replica/kv-service.ts";
+import type { KvService } from "../../core/datastore/kv-service.ts";
 import { REQUEST_FIELDS_MAX } from "../../core/store/data/kv.ts";
 import * as pb from "../../core/store/data/kv-messages.ts";
+import { bytes, int, message, nested } from "../../platform/encoding/protobuf.ts";
 import { invariant } from "../../platform/invariant.ts";
-import { bytes, int, message, nested } from "../../platform/protobuf.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type GrpcCall, type MessageStream, TIMEOUT_MS } from "./grpc.ts";
+import { type GrpcCall, type MessageStream, TIMEOUT_MS } from "../grpc/grpc.ts";
 
 // etcd's Lock and Election services. Each contender puts the key `NAME/LEASE`, and the oldest key wins. etcd's Go client and etcdctl do not
 // call these services, but write the same keys directly. A lock therefore works across both kinds of clients.

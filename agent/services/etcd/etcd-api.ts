@@ -1,12 +1,18 @@
-import { type AgentStatus, apiUrlFor } from "../../core/membership/view/agent-status.ts";
-import type { KvService, KvWritten } from "../../core/replica/kv-service.ts";
+import type { KvService, KvWritten } from "../../core/datastore/kv-service.ts";
+import { type AgentStatus, apiUrlFor } from "../../core/status/agent-status.ts";
 import { type KvLease, type KvMethod, REQUEST_FIELDS_MAX } from "../../core/store/data/kv.ts";
 import { LEASE_GRANT_REQUEST, LEASE_REQUEST } from "../../core/store/data/kv-messages.ts";
-import type { Message } from "../../platform/protobuf.ts";
+import type { Message } from "../../platform/encoding/protobuf.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import {
+  type GrpcCall,
+  type GrpcMethod,
+  type MessageStream,
+  TIMEOUT_MS,
+  type UnaryMethod,
+} from "../grpc/grpc.ts";
 import * as locks from "./concurrency.ts";
-import { type GrpcCall, type GrpcMethod, type MessageStream, TIMEOUT_MS, type UnaryMethod } from "./grpc.ts";
 import { type MaintenanceOptions, maintenanceMethods } from "./maintenance.ts";
 import {
   AUTH_STATUS_RESPONSE,

@@ -1,6 +1,6 @@
 import { REQUEST_FIELDS_MAX } from "../../core/store/data/kv.ts";
 import { KV_EVENT } from "../../core/store/data/kv-messages.ts";
-import type { Field, Message } from "../../platform/protobuf.ts";
+import type { Field, Message } from "../../platform/encoding/protobuf.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { MEMBER, STATUS_RESPONSE } from "./messages.ts";
 

@@ -1,18 +1,18 @@
 import { createHash } from "node:crypto";
-import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
-import { describeProblem } from "../../core/membership/view/problems.ts";
+import type { KvService } from "../../core/datastore/kv-service.ts";
+import type { DatabaseService } from "../../core/datastore/sql-service.ts";
 import { Deadline } from "../../core/replica/deadline.ts";
-import type { KvService } from "../../core/replica/kv-service.ts";
 import { overloaded, readTimeout } from "../../core/replica/sql-errors.ts";
-import type { DatabaseService } from "../../core/replica/sql-service.ts";
+import type { AgentStatus } from "../../core/status/agent-status.ts";
+import { describeProblem } from "../../core/status/problems.ts";
 import { ALL_KEYS } from "../../core/store/data/kv.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
+import { bytes, int, type Message, message, nested, repeated } from "../../platform/encoding/protobuf.ts";
 import type { Scratch } from "../../platform/files/scratch-directory.ts";
 import { invariant } from "../../platform/invariant.ts";
-import { bytes, int, type Message, message, nested, repeated } from "../../platform/protobuf.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { GrpcCall, GrpcMethod, MessageStream } from "./grpc.ts";
+import type { GrpcCall, GrpcMethod, MessageStream } from "../grpc/grpc.ts";
 import { type Decoded, STATUS_RESPONSE, toEtcdId } from "./messages.ts";
 
 /** Clients use the version to detect which features the server supports. */

@@ -1,4 +1,4 @@
-import { bool, bytes, int, message, nested, repeated, text } from "../../platform/protobuf.ts";
+import { bool, bytes, int, message, nested, repeated, text } from "../../platform/encoding/protobuf.ts";
 
 /** The etcd protocol messages other than key-value requests (api/etcdserverpb/rpc.proto of etcd 3.6). */
 

@@ -1,14 +1,14 @@
+import type { KvService, KvWritten } from "../../core/datastore/kv-service.ts";
 import { Deadline } from "../../core/replica/deadline.ts";
-import type { KvService, KvWritten } from "../../core/replica/kv-service.ts";
 import { readTimeout } from "../../core/replica/sql-errors.ts";
 import { KvError, REQUEST_FIELDS_MAX } from "../../core/store/data/kv.ts";
 import { KEY_VALUE, RANGE_REQUEST } from "../../core/store/data/kv-messages.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Clock } from "../../platform/clock.ts";
+import { bool, bytes, int, message, repeated } from "../../platform/encoding/protobuf.ts";
 import { invariant } from "../../platform/invariant.ts";
-import { bool, bytes, int, message, repeated } from "../../platform/protobuf.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { GrpcCall } from "./grpc.ts";
+import type { GrpcCall } from "../grpc/grpc.ts";
 
 const MIB = 1024 * 1024;
 /** Pages are small for two reasons: writes wait while the store reads a page, and each page creates several times its size in garbage. */

@@ -1,13 +1,13 @@
 import { createServer } from "node:http";
 import type { Socket } from "node:net";
-import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
-import type { Service } from "../../core/membership/view/service.ts";
-import type { KvService } from "../../core/replica/kv-service.ts";
-import type { Backlog } from "./backlog.ts";
+import type { KvService } from "../../core/datastore/kv-service.ts";
+import type { AgentStatus } from "../../core/status/agent-status.ts";
+import type { Service } from "../../core/status/service.ts";
+import type { Backlog } from "../grpc/backlog.ts";
+import type { GrpcMethod } from "../grpc/grpc.ts";
+import { GrpcServer } from "../grpc/grpc-server.ts";
 import { checkHealth, type EtcdApiOptions, etcdMethods } from "./etcd-api.ts";
 import { createGateway } from "./gateway.ts";
-import type { GrpcMethod } from "./grpc.ts";
-import { GrpcServer } from "./grpc-server.ts";
 import { type EtcdAddresses, openListeners, SILENCE_MS } from "./listeners.ts";
 import { ETCD_VERSION } from "./maintenance.ts";
 

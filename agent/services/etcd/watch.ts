@@ -1,5 +1,5 @@
-import type { KvChanges, KvService } from "../../core/replica/kv-service.ts";
-import type { ReadLevel } from "../../core/replica/sql-service.ts";
+import type { KvChanges, KvService } from "../../core/datastore/kv-service.ts";
+import type { ReadLevel } from "../../core/datastore/sql-service.ts";
 import {
   changeBytes,
   isOpen,
@@ -9,10 +9,10 @@ import {
 } from "../../core/store/data/kv.ts";
 import { type KeyRange, KV_EVENT } from "../../core/store/data/kv-messages.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { Budget } from "../../platform/budget.ts";
 import { type Clock, nextTurn } from "../../platform/clock.ts";
-import type { Integer } from "../../platform/protobuf.ts";
-import { type GrpcCall, type MessageStream, type StreamingMethod, TIMEOUT_MS } from "./grpc.ts";
+import type { Integer } from "../../platform/encoding/protobuf.ts";
+import { Budget } from "../../platform/limits/budget.ts";
+import { type GrpcCall, type MessageStream, type StreamingMethod, TIMEOUT_MS } from "../grpc/grpc.ts";
 import {
   type Header,
   WATCH_REQUEST,

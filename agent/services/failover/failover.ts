@@ -1,12 +1,12 @@
 import { setTimeout as delay } from "node:timers/promises";
 import type { Bus } from "../../core/bus/bus.ts";
 import type { KubernetesMode, Settings } from "../../core/config/settings.ts";
-import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
-import { onBox } from "../../core/membership/view/node-problems.ts";
-import type { Problem } from "../../core/membership/view/problems.ts";
-import type { Service } from "../../core/membership/view/service.ts";
-import { ObjectMirror } from "../../core/replica/object-mirror.ts";
-import type { ObjectsService } from "../../core/replica/objects-service.ts";
+import { ObjectMirror } from "../../core/datastore/object-mirror.ts";
+import type { ObjectsService } from "../../core/datastore/objects-service.ts";
+import type { AgentStatus } from "../../core/status/agent-status.ts";
+import { onBox } from "../../core/status/node-problems.ts";
+import type { Problem } from "../../core/status/problems.ts";
+import type { Service } from "../../core/status/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import { pauseAtMost } from "../../platform/clock.ts";

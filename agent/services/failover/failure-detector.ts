@@ -1,7 +1,7 @@
 import { connect } from "node:tls";
-import { PROBLEM_LIST } from "../../core/membership/view/node-problems.ts";
-import type { Problem } from "../../core/membership/view/problems.ts";
-import { bool, lenientObject, literal, nullable, text } from "../../platform/codec.ts";
+import { PROBLEM_LIST } from "../../core/status/node-problems.ts";
+import type { Problem } from "../../core/status/problems.ts";
+import { bool, lenientObject, literal, nullable, text } from "../../platform/encoding/codec.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { BoxRecord, RecordChange, Records } from "./records.ts";
 

@@ -3,7 +3,7 @@ import { readFile } from "node:fs/promises";
 import { BlockList } from "node:net";
 import { networkInterfaces } from "node:os";
 import type { NetworkAddress } from "../../core/config/setting-kind.ts";
-import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
+import { createProblem, type Problem } from "../../core/status/problems.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { addressInProc } from "../../platform/files/system-files.ts";

@@ -1,5 +1,5 @@
 import { isDeepStrictEqual } from "node:util";
-import { retryConflict } from "../../core/replica/objects-service.ts";
+import { retryConflict } from "../../core/datastore/objects-service.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { type Fence, type PodsLease, TICK_MS } from "./fence.ts";
 import {

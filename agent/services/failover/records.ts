@@ -1,4 +1,4 @@
-import type { ObjectsService } from "../../core/replica/objects-service.ts";
+import type { ObjectsService } from "../../core/datastore/objects-service.ts";
 import type { ObjectWrite, StoredObject } from "../../core/store/data/objects.ts";
 
 /** Each box that runs failover creates a JSON record under its node id in the replicated store. Updates use compare-and-swap. */

@@ -9,7 +9,7 @@ import { pipeline } from "node:stream/promises";
 import { createTarDecoder, createTarPacker, type ParsedTarEntry, type TarPackController } from "modern-tar";
 import * as v from "valibot";
 import { integer, object, type Parsed, parse, text } from "../../core/config/schema.ts";
-import { parseJsonObject } from "../../platform/codec.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from "./signature.ts";
 

@@ -6,7 +6,7 @@ import { connect as connectTls, type TLSSocket } from "node:tls";
 import { urlToHttpOptions } from "node:url";
 import { PORTAL } from "../../core/bus/mqtt-frames.ts";
 import { whyUntrusted } from "../../core/tls/server-trust.ts";
-import { withoutBrackets } from "../../platform/text.ts";
+import { withoutBrackets } from "../../platform/text/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
 

@@ -1,7 +1,6 @@
 import { createHash, type KeyObject } from "node:crypto";
 import { isDeepStrictEqual, promisify } from "node:util";
 import { brotliCompress, brotliDecompressSync, constants } from "node:zlib";
-import { decryptWith, encryptFor } from "../../core/security/keys/wrapped-key.ts";
 import { BUCKETS } from "../../core/store/data/row-change.ts";
 import {
   ANCESTORS_MAX,
@@ -9,6 +8,8 @@ import {
   type StreamPosition,
   type Timeline,
 } from "../../core/store/data/stream.ts";
+import { isSignedBy, SIGNATURE_BYTES, signAs } from "../../platform/crypto/identity-key.ts";
+import { decryptWith, encryptFor } from "../../platform/crypto/wrapped-key.ts";
 import {
   bool,
   json,
@@ -21,8 +22,7 @@ import {
   text,
   uint,
   where,
-} from "../../platform/codec.ts";
-import { isSignedBy, SIGNATURE_BYTES, signAs } from "../../platform/identity-key.ts";
+} from "../../platform/encoding/codec.ts";
 
 /**
  * The batches that a site sends to head office, and their receipts. The broker can neither read nor forge them. Each is JSON that is

@@ -1,6 +1,5 @@
 import { isUtf8 } from "node:buffer";
 import { createPrivateKey, createPublicKey, type KeyObject } from "node:crypto";
-import { parseJsonObject } from "../../platform/codec.ts";
 import {
   isSignedBy,
   nodeIdOfKey,
@@ -8,7 +7,8 @@ import {
   publicKeyOf,
   SIGNATURE_BYTES,
   signAs,
-} from "../../platform/identity-key.ts";
+} from "../../platform/crypto/identity-key.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 
 /**

@@ -7,7 +7,7 @@ import {
   signCertificate,
   toPem,
 } from "../../core/tls/sign-certificate.ts";
-import { derive } from "../../platform/identity-key.ts";
+import { derive } from "../../platform/crypto/identity-key.ts";
 
 /**
  * Kubernetes' certificate authority and its key for service accounts. Both are derived from the cluster key, like Trivet's own authority.

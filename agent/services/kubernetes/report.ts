@@ -1,4 +1,4 @@
-import { createProblem, type Problem } from "../../core/membership/view/problems.ts";
+import { createProblem, type Problem } from "../../core/status/problems.ts";
 import type { ProgramName } from "./box-layout.ts";
 
 /** The state of Kubernetes that a box announces in its presence. */

@@ -3,7 +3,7 @@ import { request } from "node:http";
 import { pipeline } from "node:stream";
 import { text } from "node:stream/consumers";
 import { responseTo } from "../../platform/async/http-response.ts";
-import { parseJsonObject } from "../../platform/codec.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type InstallRequest, isTransaction, type Transaction } from "./transaction.ts";

@@ -1,6 +1,6 @@
-import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
-import type { Problem } from "../../core/membership/view/problems.ts";
 import type { PendingSettings } from "../../core/startup/live-settings.ts";
+import type { AgentStatus } from "../../core/status/agent-status.ts";
+import type { Problem } from "../../core/status/problems.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { ARCHITECTURE, checkOrder, type Installed } from "../fleet/artifact-policy.ts";
 import { parseChannel } from "../fleet/document/channel-document.ts";

@@ -1,10 +1,10 @@
 import type { Peer } from "../../core/bus/mesh/peer-table.ts";
 import { TIME_WINDOW } from "../../core/config/setting-kind.ts";
 import type { Settings } from "../../core/config/settings.ts";
-import type { AgentStatus, MemberStatus } from "../../core/membership/view/agent-status.ts";
-import { announcedProblems, findPreventing, summarize } from "../../core/membership/view/node-problems.ts";
 import { HA_VOTERS } from "../../core/placement/plan/choose-members.ts";
 import { parseScoreNote } from "../../core/placement/score-note.ts";
+import type { AgentStatus, MemberStatus } from "../../core/status/agent-status.ts";
+import { announcedProblems, findPreventing, summarize } from "../../core/status/node-problems.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Manifest } from "../fleet/artifact.ts";
 import type { BoxReport } from "../kubernetes/report.ts";

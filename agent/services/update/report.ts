@@ -1,5 +1,5 @@
-import { type Problem, worstFirst } from "../../core/membership/view/problems.ts";
-import type { MetricsText } from "../../platform/metrics-text.ts";
+import { type Problem, worstFirst } from "../../core/status/problems.ts";
+import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import type { Installed } from "../fleet/artifact-policy.ts";
 import { type ChangeProblemId, changeProblem } from "../fleet/site/change-problems.ts";
 import type { SoftwareReport } from "../fleet/site/fleet-report.ts";

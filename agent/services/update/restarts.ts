@@ -1,7 +1,7 @@
 import type { Bus } from "../../core/bus/bus.ts";
-import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
-import type { Services } from "../../core/membership/view/service.ts";
 import type { LiveSettings } from "../../core/startup/live-settings.ts";
+import type { AgentStatus } from "../../core/status/agent-status.ts";
+import type { Services } from "../../core/status/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { findAddressOwner } from "../failover/address-probe.ts";

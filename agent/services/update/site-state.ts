@@ -1,6 +1,6 @@
 import { isDeepStrictEqual } from "node:util";
-import { type ObjectsService, retryConflict } from "../../core/replica/objects-service.ts";
-import { parseJsonObject } from "../../platform/codec.ts";
+import { type ObjectsService, retryConflict } from "../../core/datastore/objects-service.ts";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import type { Installed, InstalledRelease } from "../fleet/artifact-policy.ts";
 import type { SoftwareEntry } from "../fleet/document/fleet-document.ts";
 

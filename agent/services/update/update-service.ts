@@ -1,8 +1,8 @@
-import type { AgentStatus } from "../../core/membership/view/agent-status.ts";
-import type { Problem } from "../../core/membership/view/problems.ts";
-import type { Service } from "../../core/membership/view/service.ts";
-import { ObjectMirror } from "../../core/replica/object-mirror.ts";
-import type { MetricsText } from "../../platform/metrics-text.ts";
+import { ObjectMirror } from "../../core/datastore/object-mirror.ts";
+import type { AgentStatus } from "../../core/status/agent-status.ts";
+import type { Problem } from "../../core/status/problems.ts";
+import type { Service } from "../../core/status/service.ts";
+import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import type { Rule } from "../fleet/document/fleet-document.ts";
 import type { SiteFleet } from "../fleet/site/fleet-site.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";

@@ -1,6 +1,6 @@
 import { createReadStream } from "node:fs";
 import { json } from "node:stream/consumers";
-import { isJsonObject, type JsonObject } from "../../platform/codec.ts";
+import { isJsonObject, type JsonObject } from "../../platform/encoding/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { OBJECTS_FILE, openArtifact } from "../fleet/artifact.ts";
 import { ignore, type KubeClient, type KubeObject, type Manifest } from "../kubernetes/node/kube-client.ts";

@@ -2,7 +2,7 @@ import { Readable } from "node:stream";
 import type { Context } from "../../platform/async/context.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import type { JsonObject } from "../../platform/codec.ts";
+import type { JsonObject } from "../../platform/encoding/codec.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { OBJECTS_FILE } from "../fleet/artifact.ts";
 import { asRemoved, releaseAfter } from "../fleet/artifact-policy.ts";

@@ -7,7 +7,7 @@ import {
   LEASE_GRANT_RESPONSE,
   LEASE_REQUEST,
 } from "../../../agent/core/store/data/kv-messages.ts";
-import type { Integer } from "../../../agent/platform/protobuf.ts";
+import type { Integer } from "../../../agent/platform/encoding/protobuf.ts";
 import {
   CAMPAIGN_REQUEST,
   CAMPAIGN_RESPONSE,

@@ -7,8 +7,8 @@ import { text } from "node:stream/consumers";
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { CHANNEL_ID_BYTES } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { inboxTopic, presenceTopic } from "../../../agent/core/bus/topics.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
 import { memoryOf } from "../../bench/process-memory.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import {

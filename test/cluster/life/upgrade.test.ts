@@ -6,7 +6,7 @@ import { promisify } from "node:util";
 import t from "tap";
 import { ALL_KEYS } from "../../../agent/core/store/data/kv.ts";
 import { PUT_REQUEST, RANGE_REQUEST, RANGE_RESPONSE } from "../../../agent/core/store/data/kv-messages.ts";
-import { FORMAT } from "../../../agent/platform/format.ts";
+import { FORMAT } from "../../../agent/platform/encoding/format.ts";
 import { GrpcClient } from "../../bench/grpc-client.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
@@ -28,7 +28,7 @@ async function buildNext(directory: string): Promise<string> {
   for (const name of ["agent", "build.mjs", "configs", "LICENSE", "package.json", "tsconfig.json"])
     await cp(join(root, name), join(directory, name), { recursive: true });
   await symlink(join(root, "node_modules"), join(directory, "node_modules"));
-  const path = join(directory, "agent/platform/format.ts");
+  const path = join(directory, "agent/platform/encoding/format.ts");
   const source = await readFile(path, "utf8");
   await writeFile(path, source.replace(/(?<=const FORMAT = )\d+/, `${NEXT_FORMAT}`));
   // The tests' NODE_OPTIONS name files relative to the root.

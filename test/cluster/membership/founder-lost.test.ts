@@ -1,6 +1,6 @@
 import { rm } from "node:fs/promises";
 import { t } from "tap";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 

@@ -1,7 +1,7 @@
 import { readdir, rm } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { t } from "tap";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { areSettled } from "../../harness/are-settled.ts";
 import { untilOneKey } from "../../harness/key-cluster.ts";

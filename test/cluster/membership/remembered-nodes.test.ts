@@ -2,7 +2,7 @@ import { connect } from "node:net";
 import { MqttClient } from "mqtt";
 import { t } from "tap";
 import { ENCRYPTED_PRESENCE } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { plugIn } from "../../harness/plug-in.ts";

@@ -1,6 +1,6 @@
 import { t } from "tap";
-import type { AgentScore } from "../../../agent/core/membership/view/agent-status.ts";
 import { parseScoreNote } from "../../../agent/core/placement/score-note.ts";
+import type { AgentScore } from "../../../agent/core/status/agent-status.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";

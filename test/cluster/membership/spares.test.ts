@@ -1,6 +1,6 @@
 import { join } from "node:path";
 import { t } from "tap";
-import { READ_LEVELS } from "../../../agent/core/replica/sql-service.ts";
+import { READ_LEVELS } from "../../../agent/core/datastore/sql-service.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { insertKept, putNote, SessionWriter } from "../../harness/clients/session-writer.ts";
 import { Watcher } from "../../harness/clients/watcher.ts";

@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
-import { describeHealth } from "../../../agent/core/membership/view/health.ts";
+import { describeHealth } from "../../../agent/core/status/health.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { eventually, nodeIdOf, rawClient } from "../../harness/bus/bus-fixture.ts";
 import { untilServed } from "../../harness/clients/until-served.ts";

@@ -3,7 +3,7 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
 import { inboxTopic, presenceFilter } from "../../../agent/core/bus/topics.ts";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { rawClient } from "../../harness/bus/bus-fixture.ts";
 import { freePorts } from "../../harness/free-ports.ts";

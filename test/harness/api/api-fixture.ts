@@ -5,11 +5,11 @@ import type { ReadingPace } from "../../../agent/core/api/http/unsent-responses.
 import type { Observer } from "../../../agent/core/api/observer.ts";
 import type { ApiLimits } from "../../../agent/core/api/routes/route-context.ts";
 import { type ApiTimeouts, startApiServer } from "../../../agent/core/api/start-api-server.ts";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { Services } from "../../../agent/core/membership/view/service.ts";
-import type { ObjectsService } from "../../../agent/core/replica/objects-service.ts";
-import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
+import type { ObjectsService } from "../../../agent/core/datastore/objects-service.ts";
+import type { SqlService } from "../../../agent/core/datastore/sql-service.ts";
 import type { AccessTokens, Role } from "../../../agent/core/security/access-tokens.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
+import { Services } from "../../../agent/core/status/service.ts";
 import type { CertificatePair } from "../../../agent/core/tls/sign-certificate.ts";
 import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import { createLineLogger } from "../../../agent/platform/logger.ts";

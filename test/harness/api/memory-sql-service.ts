@@ -1,5 +1,5 @@
 import sqlite from "node-sqlite3-wasm";
-import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
+import type { SqlService } from "../../../agent/core/datastore/sql-service.ts";
 import type {
   CommandResult,
   Query,

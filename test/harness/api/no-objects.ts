@@ -1,4 +1,4 @@
-import type { ObjectsService } from "../../../agent/core/replica/objects-service.ts";
+import type { ObjectsService } from "../../../agent/core/datastore/objects-service.ts";
 
 function none(): never {
   throw new Error("this test has no objects");

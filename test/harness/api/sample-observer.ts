@@ -1,6 +1,6 @@
 import { gzipSync } from "node:zlib";
 import { Observer } from "../../../agent/core/api/observer.ts";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { testScope } from "../test-scope.ts";
 import { sampleScore } from "./sample-score.ts";

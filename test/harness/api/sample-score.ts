@@ -1,6 +1,6 @@
-import type { AgentScore } from "../../../agent/core/membership/view/agent-status.ts";
 import { NOTHING_MEASURED } from "../../../agent/core/placement/measure/measures.ts";
 import { computeScore } from "../../../agent/core/placement/score.ts";
+import type { AgentScore } from "../../../agent/core/status/agent-status.ts";
 
 /** The score of a good box. */
 export function sampleScore(): AgentScore {

@@ -1,4 +1,4 @@
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 
 /** A healthy node of a cluster of three. */
 export function sampleStatus(): AgentStatus {

@@ -11,7 +11,6 @@ import {
   ClusterCipher,
   type ClusterCipherOptions,
 } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { ENVELOPE, type Fragment } from "../../../agent/core/bus/envelope.ts";
 import type { PeerEvent } from "../../../agent/core/bus/mesh/peer-table.ts";
 import type { PresenceBody, PresenceMessage } from "../../../agent/core/bus/presence.ts";
@@ -19,7 +18,8 @@ import { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import type { Scope } from "../../../agent/platform/async/scope.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { testRandom } from "../test-random.ts";
 import { testScope } from "../test-scope.ts";

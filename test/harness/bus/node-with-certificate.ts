@@ -1,9 +1,9 @@
 import { generateKeyPairSync } from "node:crypto";
 import type { BusOptions } from "../../../agent/core/bus/bus.ts";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { NodeCertificate, type NodeCertificateOptions } from "../../../agent/core/tls/node-certificate.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import { testScope } from "../test-scope.ts";
 import { CLUSTER } from "./bus-fixture.ts";
 

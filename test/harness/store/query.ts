@@ -5,7 +5,7 @@ import type {
   SqlParameter,
   SqlStatement,
 } from "../../../agent/core/store/data/types.ts";
-import { writeJson } from "../../../agent/platform/json/write-json.ts";
+import { writeJson } from "../../../agent/platform/encoding/write-json.ts";
 
 /** Sends statements to a store or an SQL service, and resolves with their results. */
 export async function runQuery<Options>(

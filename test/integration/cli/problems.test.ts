@@ -2,14 +2,10 @@ import { readFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { chromium } from "playwright-core";
 import { t } from "tap";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import {
-  PROBLEM_IDS,
-  type ProblemId,
-  SEVERITIES,
-} from "../../../agent/core/membership/view/problem-kinds.ts";
-import { atDesk, createProblem, type Problem } from "../../../agent/core/membership/view/problems.ts";
-import { buildStatus } from "../../../agent/core/membership/view/status.ts";
+import { buildStatus } from "../../../agent/core/membership/build-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
+import { PROBLEM_IDS, type ProblemId, SEVERITIES } from "../../../agent/core/status/problem-kinds.ts";
+import { atDesk, createProblem, type Problem } from "../../../agent/core/status/problems.ts";
 import { isAboutChange } from "../../../agent/services/fleet/site/change-problems.ts";
 import {
   assessSiteHealth,

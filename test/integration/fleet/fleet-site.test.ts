@@ -1,7 +1,7 @@
 import { generateKeyPairSync } from "node:crypto";
 import { connectAsync, type MqttClient } from "mqtt";
 import t, { type Test } from "tap";
-import type { ObjectChange, ObjectsService } from "../../../agent/core/replica/objects-service.ts";
+import type { ObjectChange, ObjectsService } from "../../../agent/core/datastore/objects-service.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { type FleetDocument, signDocument } from "../../../agent/services/fleet/document/fleet-document.ts";

@@ -12,7 +12,7 @@ import { connectAsync } from "mqtt";
 import t, { type Test } from "tap";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { isClockSynchronized } from "../../../agent/platform/clock-sync.ts";
+import { isClockSynchronized } from "../../../agent/platform/process/clock-sync.ts";
 import type { BrokerAccess } from "../../../agent/services/fleet/broker-stream.ts";
 import type { Enrolment } from "../../../agent/services/fleet/site/enrolment.ts";
 import { fleetTopics, Uplink } from "../../../agent/services/fleet/site/uplink.ts";

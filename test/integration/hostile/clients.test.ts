@@ -8,7 +8,7 @@ import { BrokerClient } from "../../../agent/core/bus/broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic } from "../../../agent/core/bus/topics.ts";
 import { requestUnauthenticated } from "../../../agent/core/bus/unauthenticated-request.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
-import { FleetBroker } from "../../../agent/head-office/fleet/fleet-broker.ts";
+import { FleetBroker } from "../../../agent/head-office/fleet/broker/fleet-broker.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { putObject } from "../../../agent/services/backup/bucket-target.ts";
 import type { BrokerAccess } from "../../../agent/services/fleet/broker-stream.ts";

@@ -14,7 +14,7 @@ import { foundCluster } from "../../../agent/core/replica/consensus/log-startup.
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { NodeStorage } from "../../../agent/core/startup/node-storage.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { identityOf, openTestBus, presenceOf } from "../../harness/bus/bus-fixture.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { ownBytes } from "../../../agent/platform/codec.ts";
+import { ownBytes } from "../../../agent/platform/encoding/codec.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
 import { ServiceTrio } from "../../harness/store/service-trio.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { KvChanges } from "../../../agent/core/replica/kv-service.ts";
+import type { KvChanges } from "../../../agent/core/datastore/kv-service.ts";
 import { LeaseExpiry } from "../../../agent/core/replica/member/lease-expiry.ts";
 import { overloaded } from "../../../agent/core/replica/sql-errors.ts";
 import {

@@ -2,8 +2,10 @@ import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promis
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
+import { LocalDatastore } from "../../../agent/core/datastore/client/local-datastore.ts";
+import { clusterSql } from "../../../agent/core/datastore/services/services.ts";
+import type { SqlService } from "../../../agent/core/datastore/sql-service.ts";
 import { DurableLog } from "../../../agent/core/log/durable-log.ts";
-import { LocalDatastore } from "../../../agent/core/replica/client/local-datastore.ts";
 import {
   alignLog,
   beginLog,
@@ -12,8 +14,6 @@ import {
 } from "../../../agent/core/replica/consensus/log-startup.ts";
 import { Replica } from "../../../agent/core/replica/member/replica.ts";
 import { memberIdOf, nodeIdOf } from "../../../agent/core/replica/member-id.ts";
-import { clusterSql } from "../../../agent/core/replica/services/services.ts";
-import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
 import type { SqlValue } from "../../../agent/core/store/data/types.ts";
 import type { Store } from "../../../agent/core/store/store.ts";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";

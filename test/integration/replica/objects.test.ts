@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { ObjectChange, ObjectFilter } from "../../../agent/core/replica/objects-service.ts";
+import type { ObjectChange, ObjectFilter } from "../../../agent/core/datastore/objects-service.ts";
 import type { ObjectKey, ObjectWrite } from "../../../agent/core/store/data/objects.ts";
 import { type ServiceNode, ServiceTrio } from "../../harness/store/service-trio.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";

@@ -1,11 +1,11 @@
 import { setMaxListeners } from "node:events";
 import { t } from "tap";
-import { LeaderClient, type LeaderTracker } from "../../../agent/core/replica/client/leader-client.ts";
-import { RemoteDatastore } from "../../../agent/core/replica/client/remote-datastore.ts";
-import { READ as READ_METHOD, serveReads } from "../../../agent/core/replica/client/serve-reads.ts";
-import type { ObjectChanges } from "../../../agent/core/replica/objects-service.ts";
-import { createServices } from "../../../agent/core/replica/services/services.ts";
-import { READ_LEVELS } from "../../../agent/core/replica/sql-service.ts";
+import { LeaderClient, type LeaderTracker } from "../../../agent/core/datastore/client/leader-client.ts";
+import { RemoteDatastore } from "../../../agent/core/datastore/client/remote-datastore.ts";
+import { READ as READ_METHOD, serveReads } from "../../../agent/core/datastore/client/serve-reads.ts";
+import type { ObjectChanges } from "../../../agent/core/datastore/objects-service.ts";
+import { createServices } from "../../../agent/core/datastore/services/services.ts";
+import { READ_LEVELS } from "../../../agent/core/datastore/sql-service.ts";
 import {
   DELETE_RANGE_REQUEST,
   PUT_REQUEST,

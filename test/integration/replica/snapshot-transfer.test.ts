@@ -10,7 +10,7 @@ import {
   SNAPSHOT_READ,
   SnapshotServer,
 } from "../../../agent/core/replica/snapshot/snapshot-server.ts";
-import { text } from "../../../agent/platform/codec.ts";
+import { text } from "../../../agent/platform/encoding/codec.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";

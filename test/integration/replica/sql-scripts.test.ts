@@ -4,7 +4,7 @@ import { join } from "node:path";
 import t, { type Test } from "tap";
 import { SqlScript } from "../../../agent/cli/sql/sql-script.ts";
 import { splitStatements } from "../../../agent/cli/sql/sql-text.ts";
-import { decodeScript, splitScript } from "../../../agent/core/replica/split-script.ts";
+import { decodeScript, splitScript } from "../../../agent/core/datastore/split-script.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import { runQuery } from "../../harness/store/query.ts";
 import { type ServiceNode, ServiceTrio } from "../../harness/store/service-trio.ts";

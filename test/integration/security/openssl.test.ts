@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 import { Authority } from "../../../agent/core/tls/authority.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import { needPrograms } from "../../harness/programs.ts";
 
 needPrograms("openssl");

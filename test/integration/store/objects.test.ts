@@ -19,7 +19,7 @@ import {
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import { SqliteConnection } from "../../../agent/core/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../../agent/core/store/engine/sqlite-wasm.ts";
-import { FORMAT } from "../../../agent/platform/format.ts";
+import { FORMAT } from "../../../agent/platform/encoding/format.ts";
 import { objectsEntry, StoreNode } from "../../harness/store/store-node.ts";
 import { killWorker } from "./incidents.ts";
 import { getObject, listObjects, objectHistory, onObjectEvents } from "./read-objects.ts";

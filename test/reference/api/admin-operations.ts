@@ -1,9 +1,9 @@
 import { ADDON_NAMES } from "../../../agent/core/config/settings.ts";
 import { HISTORIES, type RecoveryPlan } from "../../../agent/core/membership/lifecycle/recovery.ts";
-import { SEVERITIES } from "../../../agent/core/membership/view/problem-kinds.ts";
 import { HARDWARE_PARTS } from "../../../agent/core/placement/measure/hardware.ts";
 import { DEFAULT_SHARE, type RecordedAccess, ROLES } from "../../../agent/core/security/access-tokens.ts";
 import type { SettingShown } from "../../../agent/core/startup/live-settings.ts";
+import { SEVERITIES } from "../../../agent/core/status/problem-kinds.ts";
 import type { RunningAgent } from "../../../agent/services/maintenance.ts";
 import { LONG_TIMEOUT } from "./data-operations.ts";
 import { json, type Operation, PRETTY } from "./operation.ts";

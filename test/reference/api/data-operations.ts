@@ -1,4 +1,4 @@
-import { type Loaded, READ_LEVELS } from "../../../agent/core/replica/sql-service.ts";
+import { type Loaded, READ_LEVELS } from "../../../agent/core/datastore/sql-service.ts";
 import { bytes, type Content, ERROR, json, type Operation, PRETTY } from "./operation.ts";
 import {
   alwaysTrue,

@@ -1,4 +1,4 @@
-import { PROBLEM_IDS, SEVERITIES } from "../../../agent/core/membership/view/problem-kinds.ts";
+import { PROBLEM_IDS, SEVERITIES } from "../../../agent/core/status/problem-kinds.ts";
 import type { BoxReport, FleetReport } from "../../../agent/services/fleet/site/fleet-report.ts";
 import type { ReportedProblem } from "../../../agent/services/fleet/site/reported-problems.ts";
 import {

@@ -5,10 +5,10 @@ import {
   type AgentStatus,
   type MemberStatus,
   RAFT_ROLES,
-} from "../../../agent/core/membership/view/agent-status.ts";
-import type { JournalEvent } from "../../../agent/core/membership/view/journal.ts";
-import type { NodeSummary } from "../../../agent/core/membership/view/node-summaries.ts";
-import type { Problem } from "../../../agent/core/membership/view/problems.ts";
+} from "../../../agent/core/status/agent-status.ts";
+import type { JournalEvent } from "../../../agent/core/status/journal.ts";
+import type { NodeSummary } from "../../../agent/core/status/node-summaries.ts";
+import type { Problem } from "../../../agent/core/status/problems.ts";
 import type { DevicesReport } from "../../../agent/services/devices/device-broker.ts";
 import type { FailoverReport } from "../../../agent/services/failover/failover.ts";
 import type { FleetStatus } from "../../../agent/services/fleet/site/fleet-service.ts";

@@ -1,4 +1,4 @@
-import { READ_LEVELS } from "../../../agent/core/replica/sql-service.ts";
+import { READ_LEVELS } from "../../../agent/core/datastore/sql-service.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { runQuery } from "../../harness/store/query.ts";

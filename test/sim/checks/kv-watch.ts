@@ -1,4 +1,4 @@
-import type { KvChanges } from "../../../agent/core/replica/kv-service.ts";
+import type { KvChanges } from "../../../agent/core/datastore/kv-service.ts";
 import { type KeyRange, KV_EVENT } from "../../../agent/core/store/data/kv-messages.ts";
 import type { StoreEntry } from "../../../agent/core/store/data/types.ts";
 import {

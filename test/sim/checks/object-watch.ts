@@ -1,4 +1,4 @@
-import type { ObjectChange } from "../../../agent/core/replica/objects-service.ts";
+import type { ObjectChange } from "../../../agent/core/datastore/objects-service.ts";
 import type {
   ObjectEvent,
   ObjectHead,

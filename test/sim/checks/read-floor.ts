@@ -1,4 +1,4 @@
-import type { ReadLevel } from "../../../agent/core/replica/sql-service.ts";
+import type { ReadLevel } from "../../../agent/core/datastore/sql-service.ts";
 import type { SimNode } from "../model/sim-node.ts";
 import type { SimProcess } from "../model/sim-process.ts";
 import type { ClusterWatch } from "./cluster-watch.ts";

@@ -1,4 +1,4 @@
-import type { StreamPage } from "../../../agent/core/replica/stream-service.ts";
+import type { StreamPage } from "../../../agent/core/datastore/stream-service.ts";
 import type { ModelMessage } from "../model/model-file.ts";
 import { check } from "./violation.ts";
 

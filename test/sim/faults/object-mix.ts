@@ -1,4 +1,4 @@
-import type { FeedLimits } from "../../../agent/core/replica/client/change-feed.ts";
+import type { FeedLimits } from "../../../agent/core/datastore/client/change-feed.ts";
 import type { HistoryLimits } from "../model/model-objects.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 

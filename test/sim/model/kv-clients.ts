@@ -1,5 +1,5 @@
-import type { KvService } from "../../../agent/core/replica/kv-service.ts";
-import type { ReadLevel } from "../../../agent/core/replica/sql-service.ts";
+import type { KvService } from "../../../agent/core/datastore/kv-service.ts";
+import type { ReadLevel } from "../../../agent/core/datastore/sql-service.ts";
 import { ALL_KEYS, KV_ERRORS, type KvErrorCode } from "../../../agent/core/store/data/kv.ts";
 import {
   type KeyRange,

@@ -38,7 +38,7 @@ import type {
   Store,
   StoreQueryOptions,
 } from "../../../agent/core/store/store.ts";
-import { FORMAT } from "../../../agent/platform/format.ts";
+import { FORMAT } from "../../../agent/platform/encoding/format.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { askKv, kvChangeOf, kvViewOf } from "../../harness/store/kv-model-answers.ts";
 import { DryRunWatch } from "../checks/dry-run-watch.ts";

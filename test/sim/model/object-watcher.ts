@@ -1,4 +1,4 @@
-import type { ObjectChange, ObjectsService } from "../../../agent/core/replica/objects-service.ts";
+import type { ObjectChange, ObjectsService } from "../../../agent/core/datastore/objects-service.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import type { ObjectWatch } from "../checks/object-watch.ts";
 import { endOfRead } from "../checks/request-end.ts";

@@ -1,6 +1,6 @@
 import type { Peer } from "../../../agent/core/bus/mesh/peer-table.ts";
 import { nodeIdOf } from "../../../agent/core/replica/member-id.ts";
-import { FORMAT } from "../../../agent/platform/format.ts";
+import { FORMAT } from "../../../agent/platform/encoding/format.ts";
 import type { SimNetwork } from "./sim-network.ts";
 import type { SimNode } from "./sim-node.ts";
 

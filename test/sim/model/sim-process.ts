@@ -1,3 +1,5 @@
+import { routedDatastore } from "../../../agent/core/datastore/datastore.ts";
+import { createServices, type Services } from "../../../agent/core/datastore/services/services.ts";
 import { ClusterPlanner } from "../../../agent/core/membership/controller/cluster-planner.ts";
 import { MembershipCheck } from "../../../agent/core/membership/controller/join.ts";
 import { openOrRepairStorage, type Storage } from "../../../agent/core/membership/data/open-storage.ts";
@@ -11,10 +13,8 @@ import {
   isBlank,
 } from "../../../agent/core/replica/consensus/log-startup.ts";
 import { decodeMessage } from "../../../agent/core/replica/consensus/message-codec.ts";
-import { routedDatastore } from "../../../agent/core/replica/datastore.ts";
 import { DiskWatch } from "../../../agent/core/replica/disk-state.ts";
 import type { Replica } from "../../../agent/core/replica/member/replica.ts";
-import { createServices, type Services } from "../../../agent/core/replica/services/services.ts";
 import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";

@@ -6,11 +6,11 @@ import type { DataDirectory } from "../../../agent/core/membership/data/data-dir
 import { logLost } from "../../../agent/core/membership/data/data-directory-errors.ts";
 import type { MemberStorage, Storage, StoreOwner } from "../../../agent/core/membership/data/open-storage.ts";
 import { Membership } from "../../../agent/core/membership/lifecycle/membership.ts";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { Services } from "../../../agent/core/membership/view/service.ts";
 import { NO_NOTE, type ScoreNote } from "../../../agent/core/placement/score-note.ts";
 import { assertOneHistory, isBlank } from "../../../agent/core/replica/consensus/log-startup.ts";
 import { DiskWatch } from "../../../agent/core/replica/disk-state.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
+import { Services } from "../../../agent/core/status/service.ts";
 import { StallTimer } from "../../../agent/core/store/worker/stall-timer.ts";
 import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";

@@ -11,14 +11,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "send a write again whose answer was lost",
-    file: "core/replica/client/leader-client.ts",
+    file: "core/datastore/client/leader-client.ts",
     find: "{ ...proposal, session }",
     replace: "proposal",
     seeds: 30,
   },
   {
     name: "acknowledge all of a batch that was applied in part",
-    file: "core/replica/client/write-batcher.ts",
+    file: "core/datastore/client/write-batcher.ts",
     find: "const { results } = result;",
     replace:
       "const results = batch.map((_, nth) => result.results[nth] ?? result.results[0]).filter(Boolean);",
@@ -26,14 +26,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "apply the front of a batch twice",
-    file: "core/replica/client/write-batcher.ts",
+    file: "core/datastore/client/write-batcher.ts",
     find: "const { results } = result;",
     replace: "const results = result.results.length < batch.length ? [] : result.results;",
     seeds: 100,
   },
   {
     name: "report a write in a batch that is under way as not applied",
-    file: "core/replica/client/write-batcher.ts",
+    file: "core/datastore/client/write-batcher.ts",
     find: "progress.mayBeApplied ? writeTimeout : notStarted",
     replace: "notStarted",
     seeds: 300,
@@ -78,7 +78,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "forget the session of a write that is sent to the leader",
-    file: "core/replica/client/leader-client.ts",
+    file: "core/datastore/client/leader-client.ts",
     find: "PROPOSE_REQUEST.encode({ term: leader.term, proposal, timeoutsMs })",
     replace:
       'PROPOSE_REQUEST.encode({ term: leader.term, proposal: proposal.of === "sql" ? { ...proposal, writes: proposal.writes.map((write) => ({ ...write, session: null })) } : proposal, timeoutsMs })',
@@ -129,7 +129,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a read is never settled",
     stops: true,
-    file: "core/replica/client/local-datastore.ts",
+    file: "core/datastore/client/local-datastore.ts",
     find: "store.query(request, { timeoutMs: deadline.remainingMs, signal })",
     replace: "new Promise(() => undefined)",
     seeds: 10,
@@ -137,7 +137,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "open no session",
     stops: true,
-    file: "core/replica/services/services.ts",
+    file: "core/datastore/services/services.ts",
     find: 'openSession(datastore, "client", new Deadline(clock, timeoutMs))',
     replace: 'openSession(datastore, "client", new Deadline(clock, 0))',
     seeds: 5,
@@ -145,7 +145,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "answer no strong read",
     stops: true,
-    file: "core/replica/client/local-datastore.ts",
+    file: "core/datastore/client/local-datastore.ts",
     find: "await this.#leader.propose(BARRIER, deadline)",
     replace: `
       await this.#leader.call(deadline, {
@@ -166,21 +166,21 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "a weak read does not ask the leader",
-    file: "core/replica/client/local-datastore.ts",
+    file: "core/datastore/client/local-datastore.ts",
     find: 'level === "applied" ?',
     replace: 'level === "applied" || level === "weak" ?',
     seeds: 30,
   },
   {
     name: "a read joins a round that has started",
-    file: "core/replica/client/read-rounds.ts",
+    file: "core/datastore/client/read-rounds.ts",
     find: "this.#waiting.delete(atMs);",
     replace: "{}",
     seeds: 100,
   },
   {
     name: "forget the session of a write of objects",
-    file: "core/replica/services/services.ts",
+    file: "core/datastore/services/services.ts",
     find: "session, writes }",
     replace: "session: null, writes }",
     // About one seed in 13 shows it.
@@ -188,21 +188,21 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "the change feed claims to cover dropped changes",
-    file: "core/replica/client/change-feed.ts",
+    file: "core/datastore/client/change-feed.ts",
     find: "this.#since = change.revision;",
     replace: ";",
     seeds: 200,
   },
   {
     name: "the change feed claims to cover changes before a snapshot",
-    file: "core/replica/client/change-feed.ts",
+    file: "core/datastore/client/change-feed.ts",
     find: "this.#since = revision;",
     replace: ";",
     seeds: 300,
   },
   {
     name: "one page of the history is treated as all of it",
-    file: "core/replica/client/change-feed.ts",
+    file: "core/datastore/client/change-feed.ts",
     find: "return { changes, revision, compactedRevision: null };",
     replace: "return { changes, revision: this.#newest, compactedRevision: null };",
     seeds: 300,
@@ -254,7 +254,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "a watcher skips the change that woke it",
-    file: "core/replica/client/change-feed.ts",
+    file: "core/datastore/client/change-feed.ts",
     find: "watcher.wake(change.revision)",
     replace: "watcher.wake(change.revision + 1)",
     seeds: 30,

@@ -2,8 +2,8 @@ import { mkdtemp, readdir, readFile, rm, stat, symlink } from "node:fs/promises"
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import type { NodeSummary } from "../../../agent/core/membership/view/node-summaries.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
+import type { NodeSummary } from "../../../agent/core/status/node-summaries.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { ownProblems } from "../../harness/problems.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";

@@ -1,5 +1,5 @@
 import { type Test, t } from "tap";
-import type { AgentStatus, MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus, MemberStatus } from "../../../agent/core/status/agent-status.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { until } from "../../harness/until.ts";

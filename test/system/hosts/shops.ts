@@ -1,6 +1,6 @@
 import { randomBytes } from "node:crypto";
 import type { Test } from "tap";
-import type { NodeSummary } from "../../../agent/core/membership/view/node-summaries.ts";
+import type { NodeSummary } from "../../../agent/core/status/node-summaries.ts";
 import { until } from "../../harness/until.ts";
 import { HostClient } from "../network/host-client.ts";
 import type { VirtualNetwork } from "../network/virtual-network.ts";

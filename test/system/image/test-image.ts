@@ -1,6 +1,6 @@
 import { readFile } from "node:fs/promises";
 import type { Test } from "tap";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { until } from "../../harness/until.ts";
 import { stepsOf } from "../kubernetes/shop.ts";

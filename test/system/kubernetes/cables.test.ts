@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { describeProblem } from "../../../agent/core/membership/view/problems.ts";
+import { describeProblem } from "../../../agent/core/status/problems.ts";
 import { type Box, eventually, OWN_DEV, Shop, stepsOf } from "./shop.ts";
 import { listOf, podOf, podSpecOf, workloadOf } from "./workloads.ts";
 

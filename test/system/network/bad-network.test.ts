@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { checkKept } from "../../harness/clients/check-kept.ts";
 import { RecordedClients } from "../../harness/clients/recorded-clients.ts";
 import { untilServed } from "../../harness/clients/until-served.ts";

@@ -2,7 +2,7 @@ import { type FSWatcher, watch } from "node:fs";
 import { readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { INSTALL_MARKER, readInstallMarker } from "../../../agent/core/store/files/swap-databases.ts";
+import { INSTALL_MARKER, readInstallMarker } from "../../../agent/core/store/snapshot/swap-databases.ts";
 import { NodeDirectory } from "../../../agent/platform/files/node-directory.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { parameter } from "../../harness/parameter.ts";

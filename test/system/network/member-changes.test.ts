@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { MemberStatus } from "../../../agent/core/status/agent-status.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { areSettled } from "../../harness/are-settled.ts";
 import { checkKept } from "../../harness/clients/check-kept.ts";

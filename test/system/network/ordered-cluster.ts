@@ -2,7 +2,7 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
-import type { MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { MemberStatus } from "../../../agent/core/status/agent-status.ts";
 import { requestHere } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { areSettled } from "../../harness/are-settled.ts";

@@ -5,7 +5,7 @@ import { formatStatus } from "../../../agent/cli/format-status.ts";
 import { type ListenerKind, parseRequestTarget } from "../../../agent/core/api/http/api-request.ts";
 import { QueryString } from "../../../agent/core/api/http/query-string.ts";
 import { apiFor } from "../../../agent/core/api/routes/rqlite-discovery.ts";
-import type { AgentStatus, MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus, MemberStatus } from "../../../agent/core/status/agent-status.ts";
 import { sampleStatus } from "../../harness/api/sample-status.ts";
 
 const LOCAL = "http://127.0.0.1:4001";

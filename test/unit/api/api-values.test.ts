@@ -5,10 +5,10 @@ import { QueryString } from "../../../agent/core/api/http/query-string.ts";
 import type { ResultFormat, StatementResult } from "../../../agent/core/store/data/types.ts";
 import { encodeResults } from "../../../agent/core/store/sql/encode-results.ts";
 import { parseStatements } from "../../../agent/core/store/sql/parse-statements.ts";
-import { Budget } from "../../../agent/platform/budget.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import { parseJson } from "../../../agent/platform/json/parse-json.ts";
-import { type JsonValue, writeJson } from "../../../agent/platform/json/write-json.ts";
+import { parseJson } from "../../../agent/platform/encoding/parse-json.ts";
+import { type JsonValue, writeJson } from "../../../agent/platform/encoding/write-json.ts";
+import { Budget } from "../../../agent/platform/limits/budget.ts";
 import { fc } from "../../harness/fast-check.ts";
 
 const DEEP = 16;

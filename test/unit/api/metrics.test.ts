@@ -2,7 +2,7 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import t from "tap";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
-import { DurationHistogram, MetricsText } from "../../../agent/platform/metrics-text.ts";
+import { DurationHistogram, MetricsText } from "../../../agent/platform/text/metrics-text.ts";
 import { post, start } from "../../harness/api/api-fixture.ts";
 import { sampleObserver } from "../../harness/api/sample-observer.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";

@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import t from "tap";
-import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
+import type { SqlService } from "../../../agent/core/datastore/sql-service.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import { readUntil, start, statusOf } from "../../harness/api/api-fixture.ts";
 import { noObjects } from "../../harness/api/no-objects.ts";

@@ -3,7 +3,7 @@ import { readFile, writeFile } from "node:fs/promises";
 import { connect } from "node:net";
 import { gzipSync } from "node:zlib";
 import t, { type Test } from "tap";
-import type { AgentStatus, MemberStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus, MemberStatus } from "../../../agent/core/status/agent-status.ts";
 import { ScratchDirectory } from "../../../agent/platform/files/scratch-directory.ts";
 import { bodyOf, post, readUntil, start, statusOf, talk } from "../../harness/api/api-fixture.ts";
 import { MemorySqlService } from "../../harness/api/memory-sql-service.ts";

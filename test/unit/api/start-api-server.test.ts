@@ -3,7 +3,7 @@ import { request } from "node:http";
 import { connect, type Socket } from "node:net";
 import { text } from "node:stream/consumers";
 import t from "tap";
-import type { SqlService } from "../../../agent/core/replica/sql-service.ts";
+import type { SqlService } from "../../../agent/core/datastore/sql-service.ts";
 import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";

@@ -8,10 +8,10 @@ import {
   ENCRYPTED_PRESENCE,
   SIGNED_WILL,
 } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
-import { type KeyRing, ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { PRESENCE, type PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
-import { publicKeyOf, signAs } from "../../../agent/platform/identity-key.ts";
+import { type KeyRing, ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
+import { publicKeyOf, signAs } from "../../../agent/platform/crypto/identity-key.ts";
 import {
   Cable,
   CLUSTER,

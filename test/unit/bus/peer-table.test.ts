@@ -2,7 +2,6 @@ import t from "tap";
 import { newBusCounters } from "../../../agent/core/bus/bus-counters.ts";
 import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
 import { FragmentAssembler, FragmentSender } from "../../../agent/core/bus/datagrams/fragments.ts";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { Announcer } from "../../../agent/core/bus/mesh/announcer.ts";
 import { wantedBrokers } from "../../../agent/core/bus/mesh/broker-mesh.ts";
 import { HeardPresence } from "../../../agent/core/bus/mesh/heard-presence.ts";
@@ -10,6 +9,7 @@ import { OWN_BROKER, type PeerEvent, PeerTable } from "../../../agent/core/bus/m
 import { OWN_CONNECTION, type PresenceMessage } from "../../../agent/core/bus/presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { Backoff } from "../../../agent/platform/async/retry.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
 import { cipherOf, nodeIdOf, presenceMessageOf, presenceOf } from "../../harness/bus/bus-fixture.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";

@@ -1,9 +1,9 @@
 import { randomBytes } from "node:crypto";
 import t from "tap";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { PresenceProbes } from "../../../agent/core/bus/mesh/presence-probes.ts";
 import { inboxTopic, presenceTopic } from "../../../agent/core/bus/topics.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
 import {
   CLUSTER,
   cipherOf,

@@ -2,7 +2,7 @@ import { t } from "tap";
 import { SIGNED_WILL } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
 import { PresenceQueue } from "../../../agent/core/bus/mesh/heard-presence.ts";
 import { presenceTopic } from "../../../agent/core/bus/topics.ts";
-import { publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import {
   CLUSTER,
   eventually,

@@ -1,7 +1,7 @@
 import t from "tap";
 import { DevEvents } from "../../../agent/cli/dev/dev.ts";
 import type { DevNodeView } from "../../../agent/cli/dev/dev-node.ts";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 
 /** `role` is null for a node that is down. */
 function viewOf(name: string, role: "leader" | "follower" | null, term = 1): DevNodeView {

@@ -8,7 +8,7 @@ import {
   diagnoseProbes,
 } from "../../../agent/cli/doctor/diagnose.ts";
 import { redact } from "../../../agent/cli/doctor/doctor.ts";
-import { createProblem } from "../../../agent/core/membership/view/problems.ts";
+import { createProblem } from "../../../agent/core/status/problems.ts";
 import { sampleStatus } from "../../harness/api/sample-status.ts";
 
 // Faults that a test cannot cause. test/system/network/doctor.test.ts has the real ones.

@@ -1,7 +1,7 @@
 import { t } from "tap";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
 import { ServiceReport } from "../../../agent/core/startup/service-report.ts";
-import type { ServiceState } from "../../../agent/platform/service-manager.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
+import type { ServiceState } from "../../../agent/platform/process/service-manager.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
 

@@ -1,8 +1,8 @@
 import t from "tap";
 import { completeNames } from "../../../agent/cli/sql/sql-prompt.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "../../../agent/cli/sql/sql-text.ts";
-import { printable } from "../../../agent/platform/text.ts";
-import { cutToWidth, drawTable } from "../../../agent/platform/text-table.ts";
+import { printable } from "../../../agent/platform/text/text.ts";
+import { cutToWidth, drawTable } from "../../../agent/platform/text/text-table.ts";
 import { fc } from "../../harness/fast-check.ts";
 
 t.test("splitStatements() ends statements where SQLite does", async (t) => {

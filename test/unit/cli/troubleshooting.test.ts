@@ -3,8 +3,8 @@ import { t } from "tap";
 import { findCommand, isRemote, parseArguments, splitLeadingFlags } from "../../../agent/cli/command.ts";
 import { formatProblems } from "../../../agent/cli/troubleshooting.ts";
 import { COMMANDS } from "../../../agent/commands.ts";
-import { PROBLEM_IDS } from "../../../agent/core/membership/view/problem-kinds.ts";
-import { atDesk, createProblem } from "../../../agent/core/membership/view/problems.ts";
+import { PROBLEM_IDS } from "../../../agent/core/status/problem-kinds.ts";
+import { atDesk, createProblem } from "../../../agent/core/status/problems.ts";
 import { REMOTE_FLAGS } from "../../../agent/head-office/remote/run-at-sites.ts";
 import { projectPath } from "../../harness/project.ts";
 

@@ -3,8 +3,8 @@ import { Ajv } from "ajv";
 import { loadAll } from "js-yaml";
 import t from "tap";
 import { SETTINGS, type Setting } from "../../../agent/core/config/settings.ts";
-import { editorSchema } from "../../../agent/head-office/fleet/editor-schema.ts";
-import { isJsonObject } from "../../../agent/platform/codec.ts";
+import { editorSchema } from "../../../agent/head-office/fleet/directory/editor-schema.ts";
+import { isJsonObject } from "../../../agent/platform/encoding/codec.ts";
 import { projectPath } from "../../harness/project.ts";
 
 const SCHEMA = JSON.parse(JSON.stringify(editorSchema()));

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { createProblem } from "../../../agent/core/membership/view/problems.ts";
+import { createProblem } from "../../../agent/core/status/problems.ts";
 import { summarizeSite } from "../../../agent/head-office/fleet/show-sites.ts";
 import { parseReport } from "../../../agent/services/fleet/site/fleet-report.ts";
 import { parseProblems, reportProblems } from "../../../agent/services/fleet/site/reported-problems.ts";

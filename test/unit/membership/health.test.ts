@@ -1,6 +1,6 @@
 import { t } from "tap";
-import { assessHealth, headlineOf } from "../../../agent/core/membership/view/health.ts";
-import { createProblem } from "../../../agent/core/membership/view/problems.ts";
+import { assessHealth, headlineOf } from "../../../agent/core/status/health.ts";
+import { createProblem } from "../../../agent/core/status/problems.ts";
 
 const CASES = [
   { up: "a", down: "", leader: true, tolerates: 0, says: "HA: no, 1 of 1 voter, tolerates no failure" },

@@ -5,7 +5,7 @@ import {
   reachableLeader,
   replicaHolders,
   routeReads,
-} from "../../../agent/core/membership/view/presence.ts";
+} from "../../../agent/core/membership/presence.ts";
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { type PeerOverrides, peersOf } from "./peers-of.ts";
 

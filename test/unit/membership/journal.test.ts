@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { Journal } from "../../../agent/core/membership/view/journal.ts";
+import { Journal } from "../../../agent/core/status/journal.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { sampleStatus } from "../../harness/api/sample-status.ts";
 

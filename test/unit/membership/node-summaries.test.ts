@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { Peer } from "../../../agent/core/bus/mesh/peer-table.ts";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { computeLags, nodeSummaries } from "../../../agent/core/membership/view/node-summaries.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
+import { computeLags, nodeSummaries } from "../../../agent/core/status/node-summaries.ts";
 
 const CLUSTER = "c0ffee";
 const NOTE = { score: 50, labels: {} } as Parameters<typeof nodeSummaries>[2];

@@ -1,7 +1,7 @@
 import { readdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import { MetricsText } from "../../../agent/platform/metrics-text.ts";
+import { MetricsText } from "../../../agent/platform/text/metrics-text.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { DirectoryTarget } from "../../../agent/services/backup/directory-target.ts";
 import { type BackupTarget, ScheduledBackups } from "../../../agent/services/backup/scheduled-backups.ts";

@@ -1,5 +1,5 @@
 import t from "tap";
-import { Services } from "../../../agent/core/membership/view/service.ts";
+import { Services } from "../../../agent/core/status/service.ts";
 
 t.test("Services files presence and status under each service's name", async (t) => {
   const services = new Services();

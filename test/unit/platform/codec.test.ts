@@ -22,7 +22,7 @@ import {
   union,
   where,
   withFormat,
-} from "../../../agent/platform/codec.ts";
+} from "../../../agent/platform/encoding/codec.ts";
 import { checksummedJson } from "../../../agent/platform/files/atomic-file.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { RAW } from "../../harness/raw-cbor.ts";

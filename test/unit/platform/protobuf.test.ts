@@ -8,7 +8,7 @@ import {
   nested,
   repeated,
   text,
-} from "../../../agent/platform/protobuf.ts";
+} from "../../../agent/platform/encoding/protobuf.ts";
 import { fc } from "../../harness/fast-check.ts";
 
 interface Tree {

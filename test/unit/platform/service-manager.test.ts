@@ -1,7 +1,7 @@
 import { open, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { findServiceManager } from "../../../agent/platform/service-manager.ts";
+import { findServiceManager } from "../../../agent/platform/process/service-manager.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const logger = { log: () => undefined };

@@ -1,5 +1,14 @@
 import t from "tap";
-import { bytes, checked, list, nullable, strict, struct, text, uint } from "../../../agent/platform/codec.ts";
+import {
+  bytes,
+  checked,
+  list,
+  nullable,
+  strict,
+  struct,
+  text,
+  uint,
+} from "../../../agent/platform/encoding/codec.ts";
 import { fc } from "../../harness/fast-check.ts";
 
 const MESSAGE = strict(struct({ id: uint, name: text, data: nullable(bytes), more: list(uint) }));

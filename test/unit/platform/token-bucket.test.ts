@@ -1,5 +1,5 @@
 import t from "tap";
-import { TokenBucket } from "../../../agent/platform/token-bucket.ts";
+import { TokenBucket } from "../../../agent/platform/limits/token-bucket.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
 const RATE = { burst: 10, intervalMs: 100 };

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { LeaderClient } from "../../../agent/core/replica/client/leader-client.ts";
+import { LeaderClient } from "../../../agent/core/datastore/client/leader-client.ts";
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";

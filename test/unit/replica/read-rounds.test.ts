@@ -1,6 +1,6 @@
 import { setImmediate as settle } from "node:timers/promises";
 import { t } from "tap";
-import { ReadRounds } from "../../../agent/core/replica/client/read-rounds.ts";
+import { ReadRounds } from "../../../agent/core/datastore/client/read-rounds.ts";
 import { Deadline } from "../../../agent/core/replica/deadline.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 

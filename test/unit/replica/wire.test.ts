@@ -1,6 +1,6 @@
 import { t } from "tap";
+import { READ_REQUEST } from "../../../agent/core/datastore/client/serve-reads.ts";
 import type { Message } from "../../../agent/core/raft/messages.ts";
-import { READ_REQUEST } from "../../../agent/core/replica/client/serve-reads.ts";
 import { MEMBERSHIP_RECORD } from "../../../agent/core/replica/consensus/membership-record.ts";
 import { decodeMessage, encodeMessage } from "../../../agent/core/replica/consensus/message-codec.ts";
 import { MEMBER_REPORT, VERDICT } from "../../../agent/core/replica/health/member-reports.ts";
@@ -18,7 +18,7 @@ import { KV_METHODS } from "../../../agent/core/store/data/kv.ts";
 import { SNAPSHOT_FILES } from "../../../agent/core/store/data/snapshot.ts";
 import type { StreamStep } from "../../../agent/core/store/data/stream.ts";
 import type { StreamRequest } from "../../../agent/core/store/data/types.ts";
-import type { Codec } from "../../../agent/platform/codec.ts";
+import type { Codec } from "../../../agent/platform/encoding/codec.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
 import { FORMAT_1 } from "./format-1.ts";

@@ -1,7 +1,7 @@
 import { setImmediate as turn } from "node:timers/promises";
 import t, { type Test } from "tap";
+import { WriteBatcher } from "../../../agent/core/datastore/client/write-batcher.ts";
 import { BATCH_WEIGHT_MAX } from "../../../agent/core/replica/batch-weight.ts";
-import { WriteBatcher } from "../../../agent/core/replica/client/write-batcher.ts";
 import { Deadline } from "../../../agent/core/replica/deadline.ts";
 import type { Applied, Progress } from "../../../agent/core/replica/member/proposals.ts";
 import { checkSubmission } from "../../../agent/core/replica/proposal.ts";

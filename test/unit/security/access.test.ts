@@ -10,7 +10,7 @@ import {
   type Role,
 } from "../../../agent/core/security/access-tokens.ts";
 import { ipBytes } from "../../../agent/core/tls/sign-certificate.ts";
-import { RateLimiter } from "../../../agent/platform/rate-limiter.ts";
+import { RateLimiter } from "../../../agent/platform/limits/rate-limiter.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
 t.test("an access token reveals its name, and its hash reveals nothing", (t) => {

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { StreamService } from "../../../agent/core/replica/stream-service.ts";
+import type { StreamService } from "../../../agent/core/datastore/stream-service.ts";
 import { AuditTrail } from "../../../agent/core/startup/audit-trail.ts";
 import { REJECTED_LOGIN } from "../../../agent/platform/logger.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";

@@ -1,9 +1,9 @@
 import { generateKeyPairSync, X509Certificate } from "node:crypto";
 import { t } from "tap";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { Authority } from "../../../agent/core/tls/authority.ts";
 import { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
 

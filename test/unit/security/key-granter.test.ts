@@ -1,12 +1,12 @@
 import { t } from "tap";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { inboxTopic } from "../../../agent/core/bus/topics.ts";
 import { UNAUTHENTICATED_REQUEST } from "../../../agent/core/bus/unauthenticated-request.ts";
 import { ClusterKeys } from "../../../agent/core/security/keys/cluster-keys.ts";
 import { grantKeys } from "../../../agent/core/security/keys/key-manager.ts";
 import { KeyRequest } from "../../../agent/core/security/keys/key-request.ts";
 import { nextKeyRecord } from "../../../agent/core/security/keys/key-rotation.ts";
-import { publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
+import { publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import {
   CLUSTER,
   identityOf,

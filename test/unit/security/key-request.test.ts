@@ -1,5 +1,4 @@
 import { t } from "tap";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { ClusterKeys } from "../../../agent/core/security/keys/cluster-keys.ts";
 import {
   formatJoinToken,
@@ -9,7 +8,8 @@ import {
 import { fetchKeysWithToken } from "../../../agent/core/security/keys/key-fetcher.ts";
 import { encodeGrant, KeyRequest, readKeyRequest } from "../../../agent/core/security/keys/key-request.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import { identityOf } from "../../harness/bus/bus-fixture.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { freePorts } from "../../harness/free-ports.ts";

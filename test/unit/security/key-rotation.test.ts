@@ -1,6 +1,5 @@
 import type { KeyObject } from "node:crypto";
 import { t } from "tap";
-import type { KeyRing } from "../../../agent/core/bus/encryption/keys.ts";
 import { ClusterKeys, type KeyReport } from "../../../agent/core/security/keys/cluster-keys.ts";
 import { followKeyRecord } from "../../../agent/core/security/keys/key-manager.ts";
 import {
@@ -11,8 +10,9 @@ import {
   withoutNode,
 } from "../../../agent/core/security/keys/key-record.ts";
 import { type KeysView, nextKeyRecord } from "../../../agent/core/security/keys/key-rotation.ts";
-import { unwrapKey, wrapKey } from "../../../agent/core/security/keys/wrapped-key.ts";
-import { publicKeyOf } from "../../../agent/platform/identity-key.ts";
+import type { KeyRing } from "../../../agent/platform/crypto/cluster-key.ts";
+import { publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
+import { unwrapKey, wrapKey } from "../../../agent/platform/crypto/wrapped-key.ts";
 import { identityOf } from "../../harness/bus/bus-fixture.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { scopeFor } from "../../harness/test-scope.ts";

@@ -7,11 +7,11 @@ import { t } from "tap";
 import { EmbeddedBroker } from "../../../agent/core/bus/broker/embedded-broker.ts";
 import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
 import type { TlsPeer } from "../../../agent/core/bus/encryption/cluster-cipher.ts";
-import { ringOf } from "../../../agent/core/bus/encryption/keys.ts";
 import { BROKER_ID_TOPIC, inboxTopic } from "../../../agent/core/bus/topics.ts";
 import type { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
 import { signCertificate } from "../../../agent/core/tls/sign-certificate.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { ringOf } from "../../../agent/platform/crypto/cluster-key.ts";
 import {
   CLUSTER,
   eventually,

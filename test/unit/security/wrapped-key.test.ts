@@ -1,9 +1,9 @@
 import { createHash, generateKeyPairSync } from "node:crypto";
 import { ED25519_TORSION_SUBGROUP } from "@noble/curves/ed25519.js";
 import { t } from "tap";
-import { decryptWith, encryptFor, type Purpose } from "../../../agent/core/security/keys/wrapped-key.ts";
+import { publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
+import { decryptWith, encryptFor, type Purpose } from "../../../agent/platform/crypto/wrapped-key.ts";
 import { agreementKeyOf } from "../../../agent/platform/crypto/x25519.ts";
-import { publicKeyOf } from "../../../agent/platform/identity-key.ts";
 import { referenceHpke } from "../../harness/reference-hpke.ts";
 
 const { privateKey: identity } = generateKeyPairSync("ed25519");

@@ -4,13 +4,13 @@ import {
   type SnapshotManifest,
   type SnapshotReceiver,
 } from "../../../agent/core/store/data/snapshot.ts";
-import { SnapshotInstaller } from "../../../agent/core/store/files/snapshot-installer.ts";
+import { SnapshotInstaller } from "../../../agent/core/store/snapshot/snapshot-installer.ts";
 import {
   INSTALL_MARKER,
   installStaged,
   recoverInstall,
   stagedName,
-} from "../../../agent/core/store/files/swap-databases.ts";
+} from "../../../agent/core/store/snapshot/swap-databases.ts";
 import { type DiskCall, type DiskVerdict, MemoryDirectory } from "../../harness/memory-directory.ts";
 import { sha256 } from "../../harness/store/copy-snapshot.ts";
 import { seededRandom } from "../log/log-fixture.ts";

@@ -5,10 +5,10 @@ import { join } from "node:path";
 import { load } from "js-yaml";
 import { t } from "tap";
 import { optionalTimeWindow } from "../../../agent/core/config/setting-kind.ts";
-import type { AgentStatus } from "../../../agent/core/membership/view/agent-status.ts";
-import { createProblem } from "../../../agent/core/membership/view/problems.ts";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
+import { createProblem } from "../../../agent/core/status/problems.ts";
 import { withSoftware } from "../../../agent/head-office/fleet/build-artifact.ts";
-import { prepareRollout } from "../../../agent/head-office/fleet/rollout.ts";
+import { prepareRollout } from "../../../agent/head-office/fleet/rollout/rollout.ts";
 import {
   checkOrder,
   type InstalledRelease,

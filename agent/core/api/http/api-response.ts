@@ -1,6 +1,6 @@
 import type { IncomingHttpHeaders } from "node:http";
+import type { TextPieces } from "../../../platform/encoding/write-json.ts";
 import { type ErrorCode, errorTraits, publicCode } from "../../../platform/errors.ts";
-import type { TextPieces } from "../../../platform/json/write-json.ts";
 import type { Logger } from "../../../platform/logger.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
 

@@ -1,9 +1,9 @@
 import type { KeyObject } from "node:crypto";
 import type { IncomingHttpHeaders, IncomingMessage, ServerResponse } from "node:http";
 import type { Context } from "../../../platform/async/context.ts";
+import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
 import { claimedUser, REJECTED_LOGIN } from "../../../platform/logger.ts";
-import { RateLimiter } from "../../../platform/rate-limiter.ts";
-import { withoutBrackets } from "../../../platform/text.ts";
+import { withoutBrackets } from "../../../platform/text/text.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import {
   type AccessTokens,

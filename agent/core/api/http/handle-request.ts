@@ -1,7 +1,7 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Clock } from "../../../platform/clock.ts";
-import { TextPieces } from "../../../platform/json/write-json.ts";
+import { TextPieces } from "../../../platform/encoding/write-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { type ApiRequest, CLUSTER_HEADER, parseHost, parseRequestTarget } from "./api-request.ts";
 import { type ApiResponse, acceptsEvents, asProblemEvent, errorResponse } from "./api-response.ts";

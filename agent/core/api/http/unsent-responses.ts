@@ -1,8 +1,8 @@
 import type { ServerResponse } from "node:http";
 import type { Duplex } from "node:stream";
 import type { Clock } from "../../../platform/clock.ts";
-import type { TextPieces } from "../../../platform/json/write-json.ts";
-import { fitToMemory } from "../../../platform/memory-limit.ts";
+import type { TextPieces } from "../../../platform/encoding/write-json.ts";
+import { fitToMemory } from "../../../platform/process/memory-limit.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 
 /** Above this many unsent bytes, large responses are dropped. */

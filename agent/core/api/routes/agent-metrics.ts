@@ -1,13 +1,8 @@
 import type { ProcessUsage } from "../../../platform/files/system-files.ts";
-import { type DurationHistogram, MetricsText, type Sample } from "../../../platform/metrics-text.ts";
-import {
-  type AgentScore,
-  type AgentStatus,
-  checkReadiness,
-  RAFT_ROLES,
-} from "../../membership/view/agent-status.ts";
-import { SEVERITIES } from "../../membership/view/problem-kinds.ts";
-import type { Services } from "../../membership/view/service.ts";
+import { type DurationHistogram, MetricsText, type Sample } from "../../../platform/text/metrics-text.ts";
+import { type AgentScore, type AgentStatus, checkReadiness, RAFT_ROLES } from "../../status/agent-status.ts";
+import { SEVERITIES } from "../../status/problem-kinds.ts";
+import type { Services } from "../../status/service.ts";
 import type { RouteContext } from "./route-context.ts";
 
 export interface SqlTimes {

@@ -2,7 +2,7 @@ import type { ServerResponse } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGzip } from "node:zlib";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import type { BackupRequest } from "../../replica/sql-service.ts";
+import type { BackupRequest } from "../../datastore/sql-service.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
 import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-context.ts";

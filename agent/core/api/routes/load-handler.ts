@@ -2,7 +2,7 @@ import type { IncomingMessage } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGunzip } from "node:zlib";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
-import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../replica/split-script.ts";
+import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../datastore/split-script.ts";
 import type { CommandResult } from "../../store/data/types.ts";
 import { encodeResults } from "../../store/sql/encode-results.ts";
 import type { ApiRequest } from "../http/api-request.ts";

@@ -1,9 +1,9 @@
 import type { IncomingHttpHeaders } from "node:http";
-import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../../../platform/json/write-json.ts";
+import { type JsonValue, mapEach, TextPieces, writeJsonTo } from "../../../platform/encoding/write-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import type { ObjectFilter, ObjectReadOptions } from "../../datastore/objects-service.ts";
+import { READ_LEVELS } from "../../datastore/sql-service.ts";
 import { isInternalKind } from "../../membership/own-kinds.ts";
-import type { ObjectFilter, ObjectReadOptions } from "../../replica/objects-service.ts";
-import { READ_LEVELS } from "../../replica/sql-service.ts";
 import type {
   ObjectHead,
   ObjectKey,

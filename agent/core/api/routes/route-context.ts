@@ -1,13 +1,13 @@
 import type { Context } from "../../../platform/async/context.ts";
-import type { Budget } from "../../../platform/budget.ts";
 import type { Clock } from "../../../platform/clock.ts";
 import type { Scratch } from "../../../platform/files/scratch-directory.ts";
+import type { Budget } from "../../../platform/limits/budget.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import type { AgentStatus } from "../../membership/view/agent-status.ts";
+import type { ObjectsService } from "../../datastore/objects-service.ts";
+import type { DatabaseService, SqlService } from "../../datastore/sql-service.ts";
+import type { StreamService } from "../../datastore/stream-service.ts";
 import { Deadline } from "../../replica/deadline.ts";
-import type { ObjectsService } from "../../replica/objects-service.ts";
-import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
-import type { StreamService } from "../../replica/stream-service.ts";
+import type { AgentStatus } from "../../status/agent-status.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import type { QueryString } from "../http/query-string.ts";
 import type { ReadingPace, UnsentResponses } from "../http/unsent-responses.ts";

@@ -1,6 +1,6 @@
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { type AgentStatus, apiUrlFor, type MemberStatus } from "../../membership/view/agent-status.ts";
-import { describeHealth } from "../../membership/view/health.ts";
+import { type AgentStatus, apiUrlFor, type MemberStatus } from "../../status/agent-status.ts";
+import { describeHealth } from "../../status/health.ts";
 import { type ApiRequest, parseHost } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
 

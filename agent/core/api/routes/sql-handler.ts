@@ -1,7 +1,7 @@
 import type { Socket } from "node:net";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import { areReads } from "../../replica/split-script.ts";
-import { READ_LEVELS, type ReadLevel } from "../../replica/sql-service.ts";
+import { areReads } from "../../datastore/split-script.ts";
+import { READ_LEVELS, type ReadLevel } from "../../datastore/sql-service.ts";
 import { encodeResults } from "../../store/sql/encode-results.ts";
 import { parseStatements } from "../../store/sql/parse-statements.ts";
 import { type ApiRequest, readBody } from "../http/api-request.ts";

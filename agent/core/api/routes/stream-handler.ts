@@ -1,7 +1,7 @@
 import { isUtf8 } from "node:buffer";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import type { StreamMessage } from "../../replica/stream-service.ts";
-import { isTopicFilter, matchesTopic } from "../../replica/topic-filter.ts";
+import type { StreamMessage } from "../../datastore/stream-service.ts";
+import { isTopicFilter, matchesTopic } from "../../datastore/topic-filter.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import {
   type ApiResponse,

@@ -1,9 +1,9 @@
 import type { ServerResponse } from "node:http";
 import { LRUCache } from "lru-cache";
-import { writeJson } from "../../../platform/json/write-json.ts";
+import { writeJson } from "../../../platform/encoding/write-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import type { ObjectChange, ObjectFilter, ObjectsService } from "../../datastore/objects-service.ts";
 import { isSecretKind } from "../../membership/own-kinds.ts";
-import type { ObjectChange, ObjectFilter, ObjectsService } from "../../replica/objects-service.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, errorResponse, JSON_HEADERS } from "../http/api-response.ts";
 import { objectToJson, parseObjectPath } from "./object-handler.ts";

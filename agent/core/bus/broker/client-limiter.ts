@@ -1,7 +1,7 @@
 import { Socket } from "node:net";
 import { LRUCache } from "lru-cache";
 import type { Clock, Timer } from "../../../platform/clock.ts";
-import { RateLimiter } from "../../../platform/rate-limiter.ts";
+import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { FrameGuard } from "../mqtt-frames.ts";
 import { formatEndpoint } from "../open-broker-client.ts";

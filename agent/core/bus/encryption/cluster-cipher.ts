@@ -1,16 +1,4 @@
 import { createSecretKey, type KeyObject } from "node:crypto";
-import { agree, newAgreementKey } from "../../../platform/crypto/x25519.ts";
-import {
-  derive,
-  isSignedBy,
-  nodeIdOfKey,
-  PUBLIC_KEY_BYTES,
-  publicKeyOf,
-  SIGNATURE_BYTES,
-  signAs,
-} from "../../../platform/identity-key.ts";
-import { invariant } from "../../../platform/invariant.ts";
-import { isNewerEpoch, PRESENCE, type PresenceMessage } from "../presence.ts";
 import {
   CIPHER_KEY_BYTES,
   type ClusterKey,
@@ -19,7 +7,19 @@ import {
   Encryptor,
   type KeyRing,
   keyIdOf,
-} from "./keys.ts";
+} from "../../../platform/crypto/cluster-key.ts";
+import {
+  derive,
+  isSignedBy,
+  nodeIdOfKey,
+  PUBLIC_KEY_BYTES,
+  publicKeyOf,
+  SIGNATURE_BYTES,
+  signAs,
+} from "../../../platform/crypto/identity-key.ts";
+import { agree, newAgreementKey } from "../../../platform/crypto/x25519.ts";
+import { invariant } from "../../../platform/invariant.ts";
+import { isNewerEpoch, PRESENCE, type PresenceMessage } from "../presence.ts";
 
 /**
  * The reason why a packet could not be decrypted:

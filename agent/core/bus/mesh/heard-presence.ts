@@ -1,6 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
-import { TokenBucket } from "../../../platform/token-bucket.ts";
+import { TokenBucket } from "../../../platform/limits/token-bucket.ts";
 import type { BusCounters } from "../bus-counters.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { type ClusterCipher, type DecryptFailure, SIGNED_WILL } from "../encryption/cluster-cipher.ts";

@@ -1,5 +1,15 @@
 import type { Clock } from "../../../platform/clock.ts";
-import { bytes, convert, list, struct, text, uint, union, view, where } from "../../../platform/codec.ts";
+import {
+  bytes,
+  convert,
+  list,
+  struct,
+  text,
+  uint,
+  union,
+  view,
+  where,
+} from "../../../platform/encoding/codec.ts";
 import type { SendResult } from "../datagrams/datagrams.ts";
 
 export const REQUEST_KIND = "$request";

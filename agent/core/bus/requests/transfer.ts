@@ -1,7 +1,7 @@
 import { randomUUID } from "node:crypto";
 import type { Readable } from "node:stream";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
-import { setHeapGrowth } from "../../../platform/heap-growth.ts";
+import { setHeapGrowth } from "../../../platform/process/heap-growth.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { RequestOptions } from "./request-client.ts";
 import type { RequestHandler } from "./request-server.ts";

@@ -1,10 +1,14 @@
 import type { Context } from "../../../platform/async/context.ts";
-import { bool, int, json, lenientObject, text } from "../../../platform/codec.ts";
-import { ObjectMirror } from "../../replica/object-mirror.ts";
-import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
+import { bool, int, json, lenientObject, text } from "../../../platform/encoding/codec.ts";
+import { ObjectMirror } from "../../datastore/object-mirror.ts";
+import {
+  type ObjectListOptions,
+  type ObjectsService,
+  retryConflict,
+} from "../../datastore/objects-service.ts";
 import { revokeNode } from "../../security/keys/join-tokens.ts";
+import type { MemberStatus } from "../../status/agent-status.ts";
 import type { ObjectKey, ObjectWrite, StoredObject } from "../../store/data/objects.ts";
-import type { MemberStatus } from "../view/agent-status.ts";
 
 /** Objects of this kind record the cluster's nodes, including those without a replica. */
 const NODE_KIND = "node";

@@ -1,6 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope } from "../../../platform/async/scope.ts";
-import { oneOf } from "../../../platform/codec.ts";
+import { oneOf } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 import {

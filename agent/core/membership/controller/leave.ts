@@ -1,15 +1,15 @@
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import type { Clock } from "../../../platform/clock.ts";
-import { bool } from "../../../platform/codec.ts";
+import { bool } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
+import { retryConflict } from "../../datastore/objects-service.ts";
 import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
 import { neverVotes, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
-import { retryConflict } from "../../replica/objects-service.ts";
+import type { AgentStatus } from "../../status/agent-status.ts";
 import { matchNodes } from "../find-node.ts";
 import { type MemberRequester, sendToLeader } from "../leader-requests.ts";
-import type { AgentStatus } from "../view/agent-status.ts";
-import { peersIn } from "../view/presence.ts";
+import { peersIn } from "../presence.ts";
 import type { ClusterNode, ClusterNodes } from "./cluster-nodes.ts";
 import type { ClusterPlanner } from "./cluster-planner.ts";
 

@@ -1,5 +1,5 @@
 import type { Context } from "../../../platform/async/context.ts";
-import { bool } from "../../../platform/codec.ts";
+import { bool } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { PlanStep } from "../../placement/plan/plan-types.ts";
 import type { Replica } from "../../replica/member/replica.ts";
@@ -9,7 +9,7 @@ import type { KeyRotation } from "../../security/keys/key-rotation.ts";
 import { changeFilter } from "../change-filter.ts";
 import { handleAsLeader, type MemberRequester, sendToLeader } from "../leader-requests.ts";
 import type { PresentMembers } from "../member-sets.ts";
-import { announcedFormat } from "../view/presence.ts";
+import { announcedFormat } from "../presence.ts";
 import { type ClusterPlanner, logFailure } from "./cluster-planner.ts";
 import { type ClusterEndOptions, maybeEndCluster } from "./end-cluster.ts";
 import { handleJoinRequests } from "./join.ts";

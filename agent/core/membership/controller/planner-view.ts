@@ -6,7 +6,7 @@ import type { MemberReport } from "../../replica/health/member-reports.ts";
 import type { ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { findIncarnations } from "../member-sets.ts";
-import { announcedFormat } from "../view/presence.ts";
+import { announcedFormat } from "../presence.ts";
 import type { ClusterNode } from "./cluster-nodes.ts";
 
 export interface PlannerViewInput {

@@ -1,7 +1,7 @@
 import { createPrivateKey, generateKeyPairSync, type KeyObject } from "node:crypto";
+import { nodeIdOfKey, publicKeyOf } from "../../../platform/crypto/identity-key.ts";
 import { readWithBackup, writeWithBackup } from "../../../platform/files/atomic-file.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../platform/identity-key.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 
 export const IDENTITY_FILE = "identity.key";

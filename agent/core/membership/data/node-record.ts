@@ -1,4 +1,13 @@
-import { bool, int, literal, nullable, object, optional, text, where } from "../../../platform/codec.ts";
+import {
+  bool,
+  int,
+  literal,
+  nullable,
+  object,
+  optional,
+  text,
+  where,
+} from "../../../platform/encoding/codec.ts";
 import type { ErrorCode } from "../../../platform/errors.ts";
 import {
   checksummedJson,

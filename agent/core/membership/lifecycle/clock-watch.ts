@@ -1,5 +1,5 @@
 import type { Context } from "../../../platform/async/context.ts";
-import { uint } from "../../../platform/codec.ts";
+import { uint } from "../../../platform/encoding/codec.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 

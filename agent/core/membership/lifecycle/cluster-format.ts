@@ -1,11 +1,11 @@
 import type { Context } from "../../../platform/async/context.ts";
-import { FORMAT } from "../../../platform/format.ts";
+import { FORMAT } from "../../../platform/encoding/format.ts";
 import type { Bus } from "../../bus/bus.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { allMembers } from "../member-sets.ts";
-import { announcedFormat, peersIn } from "../view/presence.ts";
+import { announcedFormat, peersIn } from "../presence.ts";
 
 const TICKS_PER_DELAY = 60;
 const [TICK_MS_MIN, TICK_MS_MAX] = [1_000, 60_000];

@@ -1,5 +1,5 @@
 import type { Context } from "../../../platform/async/context.ts";
-import { list, nullable, struct, text, where } from "../../../platform/codec.ts";
+import { list, nullable, struct, text, where } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
@@ -7,12 +7,12 @@ import type { ConsensusOptions } from "../../replica/consensus/consensus.ts";
 import { foundCluster } from "../../replica/consensus/log-startup.ts";
 import { isMemberId } from "../../replica/member-id.ts";
 import type { ReplicaLog, Transport } from "../../replica/ports.ts";
+import { announcedProblems } from "../../status/node-problems.ts";
 import { newClusterId } from "../cluster-merge.ts";
 import { requestJoin } from "../controller/join.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 import { byNodeId, chooseFounder, type FoundingIntent, type Newcomer, parseNewcomer } from "../founders.ts";
 import { clustersWithLeader } from "../leader-requests.ts";
-import { announcedProblems } from "../view/node-problems.ts";
 
 /** A newcomer sends this to any member, to ask whether the cluster's configuration includes the newcomer. The body is its member ID. */
 const WHICH_CLUSTER = "cluster/which";

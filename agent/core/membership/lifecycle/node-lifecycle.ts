@@ -3,6 +3,7 @@ import type { Scope } from "../../../platform/async/scope.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { isTrivetError, type TrivetError } from "../../../platform/trivet-error.ts";
 import type { Bus } from "../../bus/bus.ts";
+import type { Servers } from "../../datastore/datastore.ts";
 import { HA_VOTERS } from "../../placement/plan/choose-members.ts";
 import { DEFAULT_PLACEMENT_POLICY } from "../../placement/plan/plan-types.ts";
 import type { ScoreCard } from "../../placement/score-note.ts";
@@ -13,7 +14,6 @@ import {
   isBlank,
   recoverCluster,
 } from "../../replica/consensus/log-startup.ts";
-import type { Servers } from "../../replica/datastore.ts";
 import {
   clusterToFollow,
   isForgotten,
@@ -36,7 +36,7 @@ import {
 import type { FoundingIntent } from "../founders.ts";
 import { announcedLeaders } from "../leader-requests.ts";
 import { allMembers } from "../member-sets.ts";
-import { peersIn, replicaHolders } from "../view/presence.ts";
+import { peersIn, replicaHolders } from "../presence.ts";
 import { establishCluster, foundOrJoin } from "./founding.ts";
 import { Member, type MemberOptions } from "./member.ts";
 import { chooseServers, OtherNodes } from "./other-nodes.ts";

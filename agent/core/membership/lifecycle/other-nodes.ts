@@ -1,9 +1,9 @@
 import type { Context } from "../../../platform/async/context.ts";
 import { Waiters } from "../../../platform/async/waiters.ts";
 import type { Bus } from "../../bus/bus.ts";
-import { LeaderClient, type LeaderTracker } from "../../replica/client/leader-client.ts";
-import { RemoteDatastore, type ReplicaHolder } from "../../replica/client/remote-datastore.ts";
-import type { Servers } from "../../replica/datastore.ts";
+import { LeaderClient, type LeaderTracker } from "../../datastore/client/leader-client.ts";
+import { RemoteDatastore, type ReplicaHolder } from "../../datastore/client/remote-datastore.ts";
+import type { Servers } from "../../datastore/datastore.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { noLeader, stopping } from "../../replica/sql-errors.ts";
@@ -14,7 +14,7 @@ import {
   reachableLeader,
   replicaHolders,
   routeReads,
-} from "../view/presence.ts";
+} from "../presence.ts";
 import type { Member } from "./member.ts";
 
 interface OtherNodesOptions extends Pick<Context, "scope" | "clock"> {

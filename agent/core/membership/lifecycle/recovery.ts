@@ -1,12 +1,12 @@
 import { formatTimeStamp } from "../../../platform/clock.ts";
-import { bool, struct, text, uint } from "../../../platform/codec.ts";
+import { bool, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { newSuccessorId, reachableSuccessor } from "../cluster-merge.ts";
 import { announcedLeaders, requireSameCluster } from "../leader-requests.ts";
 import { allMembers } from "../member-sets.ts";
-import { peersIn } from "../view/presence.ts";
+import { peersIn } from "../presence.ts";
 import type { LocalData } from "./member.ts";
 import type { NodeLifecycle, NodeLifecycleOptions } from "./node-lifecycle.ts";
 

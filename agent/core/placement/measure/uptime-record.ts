@@ -1,5 +1,5 @@
 import type { Clock } from "../../../platform/clock.ts";
-import { bool, float, json, lenientList, object, uint, where } from "../../../platform/codec.ts";
+import { bool, float, json, lenientList, object, uint, where } from "../../../platform/encoding/codec.ts";
 import { readWholeFile, replaceWholeFile } from "../../../platform/files/atomic-file.ts";
 import { type Directory, unlessSystemError } from "../../../platform/files/directory.ts";
 

@@ -1,4 +1,4 @@
-import { ownBytes } from "../../../platform/codec.ts";
+import { ownBytes } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Entry, HardState, MemberId } from "../../raft/types.ts";
 import { COMMAND, SEED_BYTES } from "../../store/command.ts";

@@ -1,4 +1,4 @@
-import { list, struct, text } from "../../../platform/codec.ts";
+import { list, struct, text } from "../../../platform/encoding/codec.ts";
 import { CONFIGURATION } from "../../log/log-record.ts";
 import { membersOf } from "../../raft/quorum.ts";
 import {

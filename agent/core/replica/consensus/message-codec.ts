@@ -9,7 +9,7 @@ import {
   uint,
   union,
   where,
-} from "../../../platform/codec.ts";
+} from "../../../platform/encoding/codec.ts";
 import { CONFIGURATION } from "../../log/log-record.ts";
 import type { AppendRequest, Message } from "../../raft/messages.ts";
 import { membersOf } from "../../raft/quorum.ts";

@@ -1,5 +1,5 @@
 import type { Context } from "../../../platform/async/context.ts";
-import { bool, bytes, list, oneOf, struct, text, uint, where } from "../../../platform/codec.ts";
+import { bool, bytes, list, oneOf, struct, text, uint, where } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { isNewerEpoch } from "../../bus/presence.ts";
 import { membersOf } from "../../raft/quorum.ts";

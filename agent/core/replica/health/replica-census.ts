@@ -1,5 +1,5 @@
 import type { Scope } from "../../../platform/async/scope.ts";
-import { bool, struct, text } from "../../../platform/codec.ts";
+import { bool, struct, text } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { RequestOptions } from "../../bus/requests/request-client.ts";
 import { blocksQuorum, hasQuorum, votersOf } from "../../raft/quorum.ts";

@@ -1,4 +1,4 @@
-import { convert, list, nullable, optional, struct, text } from "../../../platform/codec.ts";
+import { convert, list, nullable, optional, struct, text } from "../../../platform/encoding/codec.ts";
 import { parseErrorCode } from "../../../platform/errors.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { POSITION, RESULTS } from "../../store/data/codecs.ts";

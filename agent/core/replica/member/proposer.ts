@@ -1,6 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import type { Waiters } from "../../../platform/async/waiters.ts";
-import { ownBytes } from "../../../platform/codec.ts";
+import { ownBytes } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { COMMAND, SEED_BYTES } from "../../store/command.ts";
 import { WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";

@@ -1,7 +1,7 @@
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, Backoff, retry } from "../../../platform/async/retry.ts";
 import type { Timer } from "../../../platform/clock.ts";
-import { text } from "../../../platform/codec.ts";
+import { text } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { RequestOptions } from "../../bus/requests/request-client.ts";
 import type { Raft } from "../../raft/raft.ts";

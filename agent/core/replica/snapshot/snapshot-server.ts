@@ -1,7 +1,7 @@
 import { crc32 } from "node:zlib";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Timeout } from "../../../platform/async/scope.ts";
-import { bytes, list, nullable, oneOf, struct, text, uint, where } from "../../../platform/codec.ts";
+import { bytes, list, nullable, oneOf, struct, text, uint, where } from "../../../platform/encoding/codec.ts";
 import { randomHex } from "../../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Raft } from "../../raft/raft.ts";

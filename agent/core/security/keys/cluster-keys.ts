@@ -1,5 +1,14 @@
 import { createHash, type KeyObject } from "node:crypto";
 import {
+  CLUSTER_KEY_BYTES,
+  type ClusterKey,
+  type KeyRing,
+  keyIdOf,
+  ringOf,
+} from "../../../platform/crypto/cluster-key.ts";
+import { derive, nodeIdOfKey, publicKeyOf } from "../../../platform/crypto/identity-key.ts";
+import { unwrapKey } from "../../../platform/crypto/wrapped-key.ts";
+import {
   convert,
   lenientObject,
   list,
@@ -8,21 +17,12 @@ import {
   object,
   text,
   uint,
-} from "../../../platform/codec.ts";
+} from "../../../platform/encoding/codec.ts";
 import { checksummedJson, readWithBackup, writeWithBackup } from "../../../platform/files/atomic-file.ts";
 import { type Directory, systemErrorCode } from "../../../platform/files/directory.ts";
-import { derive, nodeIdOfKey, publicKeyOf } from "../../../platform/identity-key.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Bus } from "../../bus/bus.ts";
-import {
-  CLUSTER_KEY_BYTES,
-  type ClusterKey,
-  type KeyRing,
-  keyIdOf,
-  ringOf,
-} from "../../bus/encryption/keys.ts";
 import type { KeyRecord, RecordedKey } from "./key-record.ts";
-import { unwrapKey } from "./wrapped-key.ts";
 
 export const KEYS_FILE = "keys.json";
 

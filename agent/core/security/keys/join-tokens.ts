@@ -1,5 +1,6 @@
 import { createPrivateKey, generateKeyPairSync, type KeyObject } from "node:crypto";
 import type { Clock } from "../../../platform/clock.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../platform/crypto/identity-key.ts";
 import {
   bytes,
   float,
@@ -11,10 +12,9 @@ import {
   struct,
   text,
   uint,
-} from "../../../platform/codec.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../platform/identity-key.ts";
+} from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { type ObjectFound, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
+import { type ObjectFound, type ObjectsService, retryConflict } from "../../datastore/objects-service.ts";
 import { putKeyRecord, readKeyRecord, withoutNode } from "./key-record.ts";
 
 /** A bearer token that admits a new node to the cluster. It is encoded as a single string. */

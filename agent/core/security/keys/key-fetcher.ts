@@ -1,8 +1,8 @@
 import type { KeyObject } from "node:crypto";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../../platform/crypto/identity-key.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
-import { nodeIdOfKey, publicKeyOf } from "../../../platform/identity-key.ts";
 import type { Logger } from "../../../platform/logger.ts";
 import type { Bus } from "../../bus/bus.ts";
 import type { BrokerLogin } from "../../bus/open-broker-client.ts";

@@ -1,10 +1,10 @@
 import type { Clock } from "../../../platform/clock.ts";
-import { nodeIdOfKey } from "../../../platform/identity-key.ts";
-import { RateLimiter } from "../../../platform/rate-limiter.ts";
+import { nodeIdOfKey } from "../../../platform/crypto/identity-key.ts";
+import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Bus } from "../../bus/bus.ts";
-import { ObjectMirror } from "../../replica/object-mirror.ts";
-import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
+import { ObjectMirror } from "../../datastore/object-mirror.ts";
+import { type ObjectsService, retryConflict } from "../../datastore/objects-service.ts";
 import type { StoredObject } from "../../store/data/objects.ts";
 import { hexKeyId, peerKeyReport } from "./cluster-keys.ts";
 import {

@@ -1,5 +1,5 @@
-import { bool, bytes, list, mapOf, struct, text, uint } from "../../../platform/codec.ts";
-import type { ObjectsService } from "../../replica/objects-service.ts";
+import { bool, bytes, list, mapOf, struct, text, uint } from "../../../platform/encoding/codec.ts";
+import type { ObjectsService } from "../../datastore/objects-service.ts";
 
 /** The object that holds the cluster keys. It is replicated, so all nodes agree on it and a new leader can resume a rotation. */
 export const KEY_RECORD: Parameters<ObjectsService["get"]>[0] = {

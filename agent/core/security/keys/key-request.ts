@@ -1,8 +1,8 @@
 import { type KeyObject, randomBytes } from "node:crypto";
-import { bytes, list, nullable, strict, struct, text, uint } from "../../../platform/codec.ts";
-import { isSignedBy, nodeIdOfKey, publicKeyOf, signAs } from "../../../platform/identity-key.ts";
+import { isSignedBy, nodeIdOfKey, publicKeyOf, signAs } from "../../../platform/crypto/identity-key.ts";
+import { unwrapKey, wrapKey } from "../../../platform/crypto/wrapped-key.ts";
+import { bytes, list, nullable, strict, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import type { Grant } from "./cluster-keys.ts";
-import { unwrapKey, wrapKey } from "./wrapped-key.ts";
 
 /**
  * The protocol by which a node fetches the cluster keys from a node that has them:

@@ -1,9 +1,10 @@
 import type { Context } from "../../../platform/async/context.ts";
+import { CLUSTER_KEY_BYTES, type ClusterKey, type KeyRing } from "../../../platform/crypto/cluster-key.ts";
+import { wrapKey } from "../../../platform/crypto/wrapped-key.ts";
 import { systemRandom } from "../../../platform/random.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Bus } from "../../bus/bus.ts";
-import { CLUSTER_KEY_BYTES, type ClusterKey, type KeyRing } from "../../bus/encryption/keys.ts";
-import type { ObjectsService } from "../../replica/objects-service.ts";
+import type { ObjectsService } from "../../datastore/objects-service.ts";
 import { type ClusterKeys, hexKeyId, type KeyReport, peerKeyReport } from "./cluster-keys.ts";
 import { JoinTokens } from "./join-tokens.ts";
 import {
@@ -15,7 +16,6 @@ import {
   type RecordedKey,
   readKeyRecord,
 } from "./key-record.ts";
-import { wrapKey } from "./wrapped-key.ts";
 
 const TIMEOUT_MS = 5_000;
 /** The longest that each stage of a rotation waits for reachable nodes. A node that misses the rotation uses `fetchMissedKeys` later. */

@@ -1,5 +1,5 @@
 import type { KeyObject } from "node:crypto";
-import { isSignedBy, publicKeyOf, signAs } from "../../../platform/identity-key.ts";
+import { isSignedBy, publicKeyOf, signAs } from "../../../platform/crypto/identity-key.ts";
 
 const PREFIX = "operator";
 const LIFE_MS = 60_000;

@@ -1,4 +1,4 @@
-import { FIRST_FORMAT, FORMAT } from "../../../platform/format.ts";
+import { FIRST_FORMAT, FORMAT } from "../../../platform/encoding/format.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { DatabaseLoader, LOAD_SCHEMA } from "../backup/database-loader.ts";

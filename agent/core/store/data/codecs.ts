@@ -15,7 +15,7 @@ import {
   text,
   uint,
   union,
-} from "../../../platform/codec.ts";
+} from "../../../platform/encoding/codec.ts";
 import type { ObjectKey } from "./objects.ts";
 import { type Exceeded, QUOTAS, STEP_OUTCOMES } from "./stream.ts";
 import type {

@@ -1,4 +1,12 @@
-import { bool, bytes, int, type Message, message, nested, repeated } from "../../../platform/protobuf.ts";
+import {
+  bool,
+  bytes,
+  int,
+  type Message,
+  message,
+  nested,
+  repeated,
+} from "../../../platform/encoding/protobuf.ts";
 
 /** The protobuf messages of the key space, as in etcd 3.6 (api/etcdserverpb/rpc.proto and api/mvccpb/kv.proto). */
 

@@ -1,6 +1,6 @@
 /** All limits of the store. Sizes are in bytes and times in milliseconds. */
 
-import { fitToMemory } from "../../../platform/memory-limit.ts";
+import { fitToMemory } from "../../../platform/process/memory-limit.ts";
 
 /** Statements in one command or query request. */
 export const STATEMENTS_MAX = 4096;

@@ -1,4 +1,14 @@
-import { bool, bytes, list, nullable, optional, struct, text, uint, union } from "../../../platform/codec.ts";
+import {
+  bool,
+  bytes,
+  list,
+  nullable,
+  optional,
+  struct,
+  text,
+  uint,
+  union,
+} from "../../../platform/encoding/codec.ts";
 import {
   type Account,
   type NewMessage,

@@ -1,4 +1,4 @@
-import { bytes, object, struct, text, uint } from "../../../platform/codec.ts";
+import { bytes, object, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import type { KvChange, SpaceView } from "./kv.ts";
 
 /**

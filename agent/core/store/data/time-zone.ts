@@ -1,4 +1,4 @@
-import { checked, json, list, object, optional, text } from "../../../platform/codec.ts";
+import { checked, json, list, object, optional, text } from "../../../platform/encoding/codec.ts";
 import type { ObjectKey } from "./objects.ts";
 
 /**

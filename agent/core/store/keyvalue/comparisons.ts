@@ -1,4 +1,4 @@
-import type { Integer } from "../../../platform/protobuf.ts";
+import type { Integer } from "../../../platform/encoding/protobuf.ts";
 import { KvError } from "../data/kv.ts";
 import type { Compare, KeyValue, RangeRequest } from "../data/kv-messages.ts";
 

@@ -1,5 +1,5 @@
 import { crc32 } from "node:zlib";
-import type { Integer } from "../../../platform/protobuf.ts";
+import type { Integer } from "../../../platform/encoding/protobuf.ts";
 import {
   type KvChange,
   KvError,

@@ -1,4 +1,4 @@
-import type { Integer } from "../../../platform/protobuf.ts";
+import type { Integer } from "../../../platform/encoding/protobuf.ts";
 import type { KvLease } from "../data/kv.ts";
 import type { SqlValue } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";

@@ -1,4 +1,4 @@
-import type { Integer } from "../../../platform/protobuf.ts";
+import type { Integer } from "../../../platform/encoding/protobuf.ts";
 import {
   ChangePage,
   createChange,

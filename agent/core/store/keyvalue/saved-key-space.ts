@@ -1,4 +1,4 @@
-import type { Integer } from "../../../platform/protobuf.ts";
+import type { Integer } from "../../../platform/encoding/protobuf.ts";
 import type { KeyValue } from "../data/kv-messages.ts";
 import { StatementError } from "../data/statement-error.ts";
 import type { SqliteConnection } from "../engine/sqlite-connection.ts";

@@ -1,6 +1,11 @@
 import type { Clock } from "../../../platform/clock.ts";
+import {
+  type JsonValue,
+  mapEach,
+  TextPieces,
+  writeJsonInTurns,
+} from "../../../platform/encoding/write-json.ts";
 import { InvariantError } from "../../../platform/invariant.ts";
-import { type JsonValue, mapEach, TextPieces, writeJsonInTurns } from "../../../platform/json/write-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { CommandResult, ResultFormat, SqlValue, StatementResult } from "../data/types.ts";
 

@@ -1,5 +1,5 @@
-import { isJsonObject } from "../../../platform/codec.ts";
-import { JsonReal, parseJson } from "../../../platform/json/parse-json.ts";
+import { isJsonObject } from "../../../platform/encoding/codec.ts";
+import { JsonReal, parseJson } from "../../../platform/encoding/parse-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { SqlParameter, SqlParameters, SqlStatement } from "../data/types.ts";
 

@@ -1,4 +1,4 @@
-import { ownBytes } from "../../../platform/codec.ts";
+import { ownBytes } from "../../../platform/encoding/codec.ts";
 import { ChangePage, type KvPage, type PageLimits } from "../data/kv.ts";
 import { STREAM_AGE_MS, STREAM_LIMITS } from "../data/limits.ts";
 import { hexInvalidText } from "../data/row-change.ts";

@@ -1,5 +1,5 @@
-import { bool, list, struct, uint } from "../../../platform/codec.ts";
-import { parseJson } from "../../../platform/json/parse-json.ts";
+import { bool, list, struct, uint } from "../../../platform/encoding/codec.ts";
+import { parseJson } from "../../../platform/encoding/parse-json.ts";
 import { ROW } from "../data/codecs.ts";
 import { SCAN_BYTES } from "../data/limits.ts";
 import {

@@ -1,5 +1,5 @@
 import { hash } from "node:crypto";
-import { json, list, object, text } from "../../../platform/codec.ts";
+import { json, list, object, text } from "../../../platform/encoding/codec.ts";
 import { SqliteError } from "../data/statement-error.ts";
 import { ANCESTORS_MAX, STREAM_POSITION, type StreamPosition, type Timeline } from "../data/stream.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";

@@ -1,5 +1,5 @@
 import type { Clock } from "../../../platform/clock.ts";
-import { TokenBucket } from "../../../platform/token-bucket.ts";
+import { TokenBucket } from "../../../platform/limits/token-bucket.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import {
   READ_BLOCKING_MS_MIN,

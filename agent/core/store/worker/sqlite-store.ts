@@ -21,9 +21,9 @@ import type {
   StateRequest,
   StoreEntry,
 } from "../data/types.ts";
-import { SnapshotInstaller } from "../files/snapshot-installer.ts";
-import { SnapshotSource } from "../files/snapshot-source.ts";
-import { recoverInstall } from "../files/swap-databases.ts";
+import { SnapshotInstaller } from "../snapshot/snapshot-installer.ts";
+import { SnapshotSource } from "../snapshot/snapshot-source.ts";
+import { recoverInstall } from "../snapshot/swap-databases.ts";
 import {
   type BackupOptions,
   type DryRunOptions,

@@ -1,5 +1,5 @@
 import { NAME, object, type Parsed, parse, text } from "../../../core/config/schema.ts";
-import { isJsonObject, type JsonObject } from "../../../platform/codec.ts";
+import { isJsonObject, type JsonObject } from "../../../platform/encoding/codec.ts";
 import { parseSignedJson } from "../signature.ts";
 import { checkDocument, type FleetDocument, refused } from "./fleet-document.ts";
 

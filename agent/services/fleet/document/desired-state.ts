@@ -1,6 +1,6 @@
 import { createHash } from "node:crypto";
 import type { Origin } from "../../../core/config/settings.ts";
-import { isJsonObject, type JsonObject } from "../../../platform/codec.ts";
+import { isJsonObject, type JsonObject } from "../../../platform/encoding/codec.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import {
   type DesiredConfig,

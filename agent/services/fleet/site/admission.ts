@@ -1,5 +1,5 @@
 import { createHash, type KeyObject } from "node:crypto";
-import type { JsonObject } from "../../../platform/codec.ts";
+import type { JsonObject } from "../../../platform/encoding/codec.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import {

@@ -1,9 +1,9 @@
 import { chmod, mkdir, readdir, readFile, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
-import type { Problem } from "../../../core/membership/view/problems.ts";
-import type { ObjectMirror } from "../../../core/replica/object-mirror.ts";
-import type { ObjectsService } from "../../../core/replica/objects-service.ts";
-import { type JsonObject, parseJsonObject } from "../../../platform/codec.ts";
+import type { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import type { Problem } from "../../../core/status/problems.ts";
+import { type JsonObject, parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { openSealedValues, refused } from "../document/fleet-document.ts";

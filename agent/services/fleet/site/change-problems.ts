@@ -1,5 +1,5 @@
-import type { ProblemId } from "../../../core/membership/view/problem-kinds.ts";
-import { createProblem, type Problem } from "../../../core/membership/view/problems.ts";
+import type { ProblemId } from "../../../core/status/problem-kinds.ts";
+import { createProblem, type Problem } from "../../../core/status/problems.ts";
 
 /** The problems that say how far a site has got with its documents and updates, each with the word that its text uses. */
 const WORDS = {

@@ -1,6 +1,6 @@
 import { isDeepStrictEqual } from "node:util";
-import type { StreamService } from "../../../core/replica/stream-service.ts";
-import { matchesTopic } from "../../../core/replica/topic-filter.ts";
+import type { StreamService } from "../../../core/datastore/stream-service.ts";
+import { matchesTopic } from "../../../core/datastore/topic-filter.ts";
 import {
   AUDIT_TOPIC,
   HEAD_OFFICE,
@@ -12,9 +12,9 @@ import type { Context } from "../../../platform/async/context.ts";
 import { Backoff } from "../../../platform/async/retry.ts";
 import type { Task } from "../../../platform/async/scope.ts";
 import { pause, pauseAtMost } from "../../../platform/clock.ts";
-import { list, nullable, struct, text, uint } from "../../../platform/codec.ts";
+import { list, nullable, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import { invariant } from "../../../platform/invariant.ts";
-import { RateLimiter } from "../../../platform/rate-limiter.ts";
+import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { SendConfig } from "../document/fleet-document.ts";
 import { type Channel, openReceipt, type Receipt, sealBatch } from "../private-message.ts";

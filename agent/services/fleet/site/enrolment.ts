@@ -2,7 +2,7 @@ import { createPrivateKey, X509Certificate } from "node:crypto";
 import * as v from "valibot";
 import { NAME, object, type Parsed, parse, text } from "../../../core/config/schema.ts";
 import { parseCertificates } from "../../../core/tls/server-trust.ts";
-import { parseJsonObject } from "../../../platform/codec.ts";
+import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { parseSigningKey, parseTrustedKey } from "../signature.ts";

@@ -1,11 +1,11 @@
 import { createHash } from "node:crypto";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { RemoteAccess } from "../../../core/config/settings.ts";
-import type { AgentStatus } from "../../../core/membership/view/agent-status.ts";
-import { PROBLEM_LIST } from "../../../core/membership/view/node-problems.ts";
-import type { ProblemId } from "../../../core/membership/view/problem-kinds.ts";
-import { createProblem, type Problem } from "../../../core/membership/view/problems.ts";
-import { isJsonObject, type JsonObject } from "../../../platform/codec.ts";
+import type { AgentStatus } from "../../../core/status/agent-status.ts";
+import { PROBLEM_LIST } from "../../../core/status/node-problems.ts";
+import type { ProblemId } from "../../../core/status/problem-kinds.ts";
+import { createProblem, type Problem } from "../../../core/status/problems.ts";
+import { isJsonObject, type JsonObject } from "../../../platform/encoding/codec.ts";
 import type { CheckedDocument } from "../document/fleet-document.ts";
 import { changeProblem, isAboutChange, isFailure, isGap } from "./change-problems.ts";
 import type { SenderStatus } from "./data-sender.ts";

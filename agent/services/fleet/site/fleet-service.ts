@@ -1,8 +1,8 @@
-import type { AgentStatus } from "../../../core/membership/view/agent-status.ts";
-import type { Problem } from "../../../core/membership/view/problems.ts";
-import type { Service, ServiceRoute } from "../../../core/membership/view/service.ts";
-import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
+import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
 import { stopping } from "../../../core/replica/sql-errors.ts";
+import type { AgentStatus } from "../../../core/status/agent-status.ts";
+import type { Problem } from "../../../core/status/problems.ts";
+import type { Service, ServiceRoute } from "../../../core/status/service.ts";
 import type { Scope } from "../../../platform/async/scope.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_OBJECTS } from "./fleet-objects.ts";

@@ -1,12 +1,12 @@
 import { readFile } from "node:fs/promises";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { RemoteAccess } from "../../../core/config/settings.ts";
-import type { Problem } from "../../../core/membership/view/problems.ts";
-import { ObjectMirror } from "../../../core/replica/object-mirror.ts";
-import type { ObjectsService } from "../../../core/replica/objects-service.ts";
+import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import type { Problem } from "../../../core/status/problems.ts";
 import type { Task } from "../../../platform/async/scope.ts";
 import { pause } from "../../../platform/clock.ts";
-import { type JsonObject, parseJsonObject } from "../../../platform/codec.ts";
+import { type JsonObject, parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { randomHex } from "../../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";

@@ -4,7 +4,7 @@ import {
   LOST_TOPIC,
   type StreamMessage,
   type StreamPage,
-} from "../../../core/replica/stream-service.ts";
+} from "../../../core/datastore/stream-service.ts";
 import { PLAIN_BYTES_MAX, type SentMessage } from "../private-message.ts";
 
 /** The maximum number of stream pages per batch. The limit lets the position advance even if few messages match the topic filters. */

@@ -1,7 +1,7 @@
-import { summarize } from "../../../core/membership/view/node-problems.ts";
-import { PROBLEM_IDS, SEVERITIES } from "../../../core/membership/view/problem-kinds.ts";
-import { kindOf, type Problem, worstFirst, worstSeverity } from "../../../core/membership/view/problems.ts";
-import { isJsonObject } from "../../../platform/codec.ts";
+import { summarize } from "../../../core/status/node-problems.ts";
+import { PROBLEM_IDS, SEVERITIES } from "../../../core/status/problem-kinds.ts";
+import { kindOf, type Problem, worstFirst, worstSeverity } from "../../../core/status/problems.ts";
+import { isJsonObject } from "../../../platform/encoding/codec.ts";
 
 /** A problem in a site's report. It has no remedy. That keeps the report small, and keeps a site from choosing the commands that an operator runs. */
 export type ReportedProblem = Omit<Problem, "remedy">;

@@ -1,5 +1,5 @@
-import { createProblem, needsAttention, type Problem } from "../../../core/membership/view/problems.ts";
-import type { StreamService } from "../../../core/replica/stream-service.ts";
+import type { StreamService } from "../../../core/datastore/stream-service.ts";
+import { createProblem, needsAttention, type Problem } from "../../../core/status/problems.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Task, Timeout } from "../../../platform/async/scope.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";

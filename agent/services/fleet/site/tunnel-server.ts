@@ -7,9 +7,9 @@ import { includesRole, type TokenRole } from "../../../core/security/access-toke
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope } from "../../../platform/async/scope.ts";
 import { Waiters } from "../../../platform/async/waiters.ts";
+import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
+import { TokenBucket } from "../../../platform/limits/token-bucket.ts";
 import { REJECTED_LOGIN } from "../../../platform/logger.ts";
-import { RateLimiter } from "../../../platform/rate-limiter.ts";
-import { TokenBucket } from "../../../platform/token-bucket.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { idOfKey } from "../signature.ts";
 import { type Grant, openGrant } from "../tunnel/grant.ts";

@@ -13,7 +13,7 @@ import {
   struct,
   text,
   where,
-} from "../../../platform/codec.ts";
+} from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { SEGMENT, type Segment } from "./reliable-stream.ts";
 

@@ -1,7 +1,7 @@
 import { Duplex } from "node:stream";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
 import { pause } from "../../../platform/clock.ts";
-import { bytes, oneOf, struct, uint } from "../../../platform/codec.ts";
+import { bytes, oneOf, struct, uint } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 
 /**

@@ -4,7 +4,7 @@ import type { Bus } from "../../../core/bus/bus.ts";
 import { object, type Parsed } from "../../../core/config/schema.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Task } from "../../../platform/async/scope.ts";
-import { checked, json, mapOf } from "../../../platform/codec.ts";
+import { checked, json, mapOf } from "../../../platform/encoding/codec.ts";
 import { readWithBackup, writeWithBackup } from "../../../platform/files/atomic-file.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
 import { idOfKey } from "../signature.ts";

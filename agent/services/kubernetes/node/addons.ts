@@ -2,7 +2,7 @@ import { createHash } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import { text } from "node:stream/consumers";
 import { ADDON_NAMES } from "../../../core/config/settings.ts";
-import { createProblem, type Problem } from "../../../core/membership/view/problems.ts";
+import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { PORTS } from "../box-layout.ts";
 import { unhealthy } from "../report.ts";

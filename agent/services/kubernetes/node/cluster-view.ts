@@ -1,8 +1,16 @@
-import { onBox, PROBLEM_LIST } from "../../../core/membership/view/node-problems.ts";
-import type { Problem } from "../../../core/membership/view/problems.ts";
-import { bool, lenientList, lenientObject, list, literal, text, uint } from "../../../platform/codec.ts";
-import { count } from "../../../platform/count.ts";
-import type { MetricsText, Sample } from "../../../platform/metrics-text.ts";
+import { onBox, PROBLEM_LIST } from "../../../core/status/node-problems.ts";
+import type { Problem } from "../../../core/status/problems.ts";
+import {
+  bool,
+  lenientList,
+  lenientObject,
+  list,
+  literal,
+  text,
+  uint,
+} from "../../../platform/encoding/codec.ts";
+import { count } from "../../../platform/text/count.ts";
+import type { MetricsText, Sample } from "../../../platform/text/metrics-text.ts";
 import type { Outage, Takeovers } from "../../failover/lease.ts";
 import type { PodId } from "../../failover/records.ts";
 import { CONTROLLERS, PROGRAM_ADDONS, PROGRAMS } from "../box-layout.ts";

@@ -2,7 +2,7 @@ import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
 import { isAddress } from "../../../core/config/setting-kind.ts";
 import { type ServedNetwork, servedNetworks } from "../../../core/discovery/served-networks.ts";
-import type { Problem } from "../../../core/membership/view/problems.ts";
+import type { Problem } from "../../../core/status/problems.ts";
 import { addressInProc, systemFilesAt } from "../../../platform/files/system-files.ts";
 import { listArchives } from "../archives.ts";
 import { podNetworkOf, type Ranges } from "../box-layout.ts";

@@ -1,7 +1,7 @@
 import { readFile, realpath } from "node:fs/promises";
 import { get } from "node:http";
 import type { Bus } from "../../../core/bus/bus.ts";
-import type { Problem } from "../../../core/membership/view/problems.ts";
+import type { Problem } from "../../../core/status/problems.ts";
 import { responseTo } from "../../../platform/async/http-response.ts";
 import { unlessMissing } from "../../../platform/files/directory.ts";
 import { findMount } from "../../../platform/files/system-files.ts";

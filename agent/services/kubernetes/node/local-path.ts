@@ -1,5 +1,5 @@
 import type { Bus } from "../../../core/bus/bus.ts";
-import type { Problem } from "../../../core/membership/view/problems.ts";
+import type { Problem } from "../../../core/status/problems.ts";
 import { VOLUMES_DIRECTORY } from "../box-layout.ts";
 import { callHost, DEADLINE_MS } from "../host-client.ts";
 import { unhealthy } from "../report.ts";

@@ -1,4 +1,4 @@
-import { retryConflict } from "../../../core/replica/objects-service.ts";
+import { retryConflict } from "../../../core/datastore/objects-service.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import type { Clock } from "../../../platform/clock.ts";

@@ -1,7 +1,7 @@
 import { isOverlapping } from "../../../core/config/address-range.ts";
 import { SETTINGS, type Settings } from "../../../core/config/settings.ts";
 import type { ServedNetwork } from "../../../core/discovery/served-networks.ts";
-import { createProblem, type Problem } from "../../../core/membership/view/problems.ts";
+import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import type { Ranges } from "../box-layout.ts";
 import { unhealthy } from "../report.ts";
 import { hasStarted, type Roster, withRanges } from "./roster.ts";

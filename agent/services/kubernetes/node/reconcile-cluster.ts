@@ -1,6 +1,6 @@
 import { ADDON_NAMES } from "../../../core/config/settings.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
 import { ClusterNodes } from "../../../core/membership/controller/cluster-nodes.ts";
-import type { ObjectsService } from "../../../core/replica/objects-service.ts";
 import type { Takeovers } from "../../failover/lease.ts";
 import { writeRecords } from "../../failover/records.ts";
 import { CLUSTER_ROLES, groupOf } from "../authority.ts";

@@ -1,5 +1,5 @@
 import { existsSync } from "node:fs";
-import type { ObjectsService } from "../../../core/replica/objects-service.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import { callHost } from "../host-client.ts";

@@ -1,7 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { DEFAULT_RANGES } from "../../../core/config/address-range.ts";
-import { type ObjectsService, retryConflict } from "../../../core/replica/objects-service.ts";
+import { type ObjectsService, retryConflict } from "../../../core/datastore/objects-service.ts";
 import type { ClusterKeys } from "../../../core/security/keys/cluster-keys.ts";
 import { provisionalKey } from "../../../core/security/keys/cluster-keys.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";

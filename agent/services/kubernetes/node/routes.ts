@@ -1,7 +1,7 @@
 import { ADDON_NAMES, type Settings } from "../../../core/config/settings.ts";
-import type { ServiceRoute } from "../../../core/membership/view/service.ts";
-import type { ObjectsService } from "../../../core/replica/objects-service.ts";
-import { bool, json, literal, object } from "../../../platform/codec.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import type { ServiceRoute } from "../../../core/status/service.ts";
+import { bool, json, literal, object } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { withAddon } from "./addons.ts";
 import { changeRoster } from "./roster.ts";

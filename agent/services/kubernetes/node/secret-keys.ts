@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
-import { decrypt, deriveKey, Encryptor } from "../../../core/bus/encryption/keys.ts";
-import { createProblem, type Problem } from "../../../core/membership/view/problems.ts";
-import type { ObjectsService } from "../../../core/replica/objects-service.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import { createProblem, type Problem } from "../../../core/status/problems.ts";
+import { decrypt, deriveKey, Encryptor } from "../../../platform/crypto/cluster-key.ts";
 import { readWholeFile, replaceWholeFile } from "../../../platform/files/atomic-file.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";

@@ -1,0 +1,185 @@
+import type { Context } from "../../../platform/async/context.ts";
+import type { Timeout } from "../../../platform/async/scope.ts";
+import { invariant } from "../../../platform/invariant.ts";
+import type { TrivetError } from "../../../platform/trivet-error.ts";
+import { batchLength } from "../../replica/batch-weight.ts";
+import type { Deadline } from "../../replica/deadline.ts";
+import type { Applied, Progress } from "../../replica/member/proposals.ts";
+import type { Batch, BatchedWrite } from "../../replica/proposal.ts";
+import { overloaded, writeTimeout } from "../../replica/sql-errors.ts";
+import type { CommandResult, Write } from "../../store/data/types.ts";
+
+const WAITING_MAX = 4096;
+/**
+ * How long a batch waits for the previous one. The wait is limited because that batch's messages may have been lost, and because the leader
+ * cancels an expensive write only if it sees other writes waiting.
+ */
+const OVERTAKE_MS = 50;
+/** After a round with this many writers, the next batch waits up to `lingerMs` for as many, because busy clients write again at once. */
+const LINGER_WRITERS_MIN = 4;
+/**
+ * More than one batch is in flight only while a batch is slow. The stream has only one: a sale then waits for at most one batch of messages
+ * from each box, and a box's steps are applied in order. The stream does not linger, because devices send at their own pace.
+ */
+const PACE = {
+  sql: { inFlightMax: 8, lingerMs: 2 },
+  kv: { inFlightMax: 8, lingerMs: 2 },
+  stream: { inFlightMax: 1, lingerMs: 0 },
+};
+
+interface WriteBatcherOptions extends Pick<Context, "scope" | "clock"> {
+  readonly of: Write["kind"];
+  /** See `LeaderClient.propose`. */
+  readonly propose: (batch: Batch, deadline: Deadline, progress: Progress) => Promise<Applied>;
+  /** Returns the error for a write whose deadline has passed before it could enter a log. */
+  readonly notStarted: () => TrivetError;
+}
+
+interface Waiting {
+  readonly write: BatchedWrite;
+  readonly deadline: Deadline;
+  readonly resolve: (result: CommandResult) => void;
+  readonly reject: (error: unknown) => void;
+}
+
+/**
+ * Joins this node's writes of one kind into batches, because a Raft round has a high fixed cost. A write that finds no batch in flight is
+ * sent at once, as a batch of one. Writes that arrive meanwhile form the next batch (like Nagle's algorithm, RFC 896).
+ *
+ * No write fails because of another in its batch:
+ *
+ * - The leader may take only the first few writes. It says which of the others it refuses, and the rest are sent again.
+ * - A batch lasts until the latest deadline of its writes. Each other write fails at its own, and the leader refuses it from then on.
+ */
+export class WriteBatcher {
+  readonly #options: WriteBatcherOptions;
+  readonly #timer: Timeout;
+  #waiting: Waiting[] = [];
+  /** The earliest deadline in `#waiting`. */
+  #expiresMs = Number.POSITIVE_INFINITY;
+  #inFlight = 0;
+  /** The newest batch, while it is in flight. */
+  #newest: { readonly sentMs: number } | null = null;
+  #linger = { writers: 0, endMs: 0 };
+  #isFlushDue = false;
+
+  constructor(options: WriteBatcherOptions) {
+    this.#options = options;
+    this.#timer = options.scope.timeout();
+    options.scope.defer(this.#flush);
+  }
+
+  /** Resolves with the write's own result. Rejects like `SqlService.execute`. */
+  write(write: BatchedWrite, deadline: Deadline): Promise<CommandResult> {
+    if (this.#waiting.length >= WAITING_MAX) return Promise.reject(overloaded());
+    return new Promise((resolve, reject) => {
+      this.#waiting.push({ write, deadline, resolve, reject });
+      this.#expiresMs = Math.min(this.#expiresMs, deadline.atMs);
+      this.#schedule();
+    });
+  }
+
+  /** The time at which the next batch may be sent. */
+  get #sendMs(): number {
+    // A closed scope has no timers, so no write may wait. `propose` knows which error they get.
+    if (this.#options.scope.isClosed) return Number.NEGATIVE_INFINITY;
+    if (this.#inFlight >= PACE[this.#options.of].inFlightMax) return Number.POSITIVE_INFINITY;
+    if (this.#newest !== null) return this.#newest.sentMs + OVERTAKE_MS;
+    return this.#waiting.length < this.#linger.writers ? this.#linger.endMs : Number.NEGATIVE_INFINITY;
+  }
+
+  #schedule(): void {
+    if (this.#isFlushDue || this.#waiting.length === 0) return;
+    const { clock } = this.#options;
+    const leftMs = Math.min(this.#sendMs, this.#expiresMs) - clock.nowMs();
+    if (leftMs > 0) this.#timer.setIfSooner(leftMs, this.#flush);
+    else {
+      // Wait until the end of the turn, so that requests that have arrived together share a batch.
+      this.#isFlushDue = true;
+      clock.defer(this.#flush);
+    }
+  }
+
+  readonly #flush = (): void => {
+    const { clock, notStarted } = this.#options;
+    const nowMs = clock.nowMs();
+    this.#isFlushDue = false;
+    this.#timer.cancel();
+    if (nowMs >= this.#expiresMs) this.#waiting = withoutExpired(this.#waiting, notStarted);
+    if (nowMs >= this.#sendMs && this.#waiting.length > 0) void this.#send(this.#takeBatch(), nowMs);
+    this.#expiresMs = earliestMs(this.#waiting);
+    this.#schedule();
+  };
+
+  #takeBatch(): readonly Waiting[] {
+    return this.#waiting.splice(
+      0,
+      batchLength(this.#waiting, ({ write }) => write),
+    );
+  }
+
+  async #send(batch: readonly Waiting[], sentMs: number): Promise<void> {
+    const sent = { sentMs };
+    this.#newest = sent;
+    this.#inFlight += 1;
+    if (batch.length > 1) {
+      // mark: write-batcher: writes share a batch
+    }
+    for (let open = batch; open.length > 0; )
+      open = withoutExpired(await this.#attempt(open), this.#options.notStarted);
+    this.#inFlight -= 1;
+    if (this.#newest === sent) this.#newest = null;
+    const writers = batch.length + this.#waiting.length;
+    if (writers >= LINGER_WRITERS_MIN)
+      this.#linger = { writers, endMs: this.#options.clock.nowMs() + PACE[this.#options.of].lingerMs };
+    this.#schedule();
+  }
+
+  /** Proposes the writes as one batch, and settles those that it can. Returns the others, which are certain not to have been applied. */
+  async #attempt(batch: readonly Waiting[]): Promise<readonly Waiting[]> {
+    const { of, propose, scope, notStarted } = this.#options;
+    const [writes, deadlines] = [batch.map(({ write }) => write), batch.map(({ deadline }) => deadline)];
+    const latest = deadlines.reduce((a, b) => (b.atMs > a.atMs ? b : a));
+    const [progress, timer] = [{ mayBeApplied: false }, scope.timeout()];
+    const expire = (all: readonly Waiting[]): void => {
+      const open = withoutExpired(all, progress.mayBeApplied ? writeTimeout : notStarted);
+      if (open.length > 0) timer.set(earliestMs(open) - scope.clock.nowMs(), () => expire(open));
+    };
+    expire(batch.filter(({ deadline }) => deadline.atMs < latest.atMs));
+    try {
+      return settle(
+        batch,
+        await propose({ kind: "batch", session: null, of, writes, deadlines }, latest, progress),
+      );
+    } catch (error) {
+      for (const { reject } of batch) reject(error);
+      return [];
+    } finally {
+      timer.cancel();
+    }
+  }
+}
+
+/** Gives each write its result or its refusal, and returns the writes that have neither. */
+function settle(batch: readonly Waiting[], { result: [result], refusals = [] }: Applied): readonly Waiting[] {
+  invariant(result?.kind === "batch", "a batch has a result of another kind");
+  const { results } = result;
+  for (const [nth, each] of results.entries()) batch[nth]?.resolve(each);
+  return batch.slice(results.length).filter(({ reject }, nth) => {
+    const refusal = refusals[results.length + nth] ?? null;
+    if (refusal !== null) reject(refusal);
+    else {
+      // mark: write-batcher: the leader has left a write for the next batch
+    }
+    return refusal === null;
+  });
+}
+
+/** Rejects the writes whose deadline has passed, and returns the others. */
+function withoutExpired(writes: readonly Waiting[], error: () => TrivetError): Waiting[] {
+  return writes.filter(({ deadline, reject }) => !deadline.hasPassed || void reject(error()));
+}
+
+function earliestMs(writes: readonly Waiting[]): number {
+  return Math.min(...writes.map(({ deadline }) => deadline.atMs));
+}

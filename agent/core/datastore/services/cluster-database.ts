@@ -1,0 +1,102 @@
+import type { Clock } from "../../../platform/clock.ts";
+import { invariant } from "../../../platform/invariant.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import { Deadline } from "../../replica/deadline.ts";
+import { type DiskWatch, reserveBytes } from "../../replica/disk-state.ts";
+import { fileTimeoutMs, LOAD_CHUNK_BYTES_MAX } from "../../store/data/limits.ts";
+import type { CommandResult } from "../../store/data/types.ts";
+import {
+  bytesToLoad,
+  cleanUpLoad,
+  type FreeSpace,
+  loadRefused,
+  ownFreeSpace,
+  prepareLoad,
+  readParts,
+  requireFreeSpace,
+} from "../../store/worker/prepare-load.ts";
+import type { Datastore, StoreFiles } from "../datastore.ts";
+import type { DatabaseService, Loaded, LoadRequest, QueryOptions } from "../sql-service.ts";
+import { openSession } from "./services.ts";
+
+export function clusterDatabase(parts: LoadParts): DatabaseService {
+  const { datastore, clock, disk } = parts;
+  const withFiles = <T>(
+    { level, timeoutMs }: QueryOptions,
+    act: (store: StoreFiles) => Promise<T>,
+  ): Promise<T> =>
+    new Promise((resolve, reject) => {
+      const request = { kind: "files", use: (store: StoreFiles) => act(store).then(resolve) } as const;
+      datastore.read(request, { level, deadline: new Deadline(clock, timeoutMs) }).catch(reject);
+    });
+  return {
+    backUp(path, request) {
+      // A backup must leave `watermarkBytes` free, or writes would be blocked. If space is already low, only the reserve must stay free.
+      const leaveBytes = disk.state === "ok" ? disk.watermarkBytes : reserveBytes(disk.watermarkBytes);
+      return withFiles(request, (store) => store.backUp(path, { ...request, leaveBytes }));
+    },
+    openSnapshot: (options) => withFiles(options, (store) => store.openCurrentSnapshot()),
+    async vacuum({ timeoutMs }) {
+      if (await withFiles({ level: "none", timeoutMs }, (store) => store.vacuum())) return;
+      throw new TrivetError("store-busy", "A snapshot or a backup is reading the database. Try again later.");
+    },
+    load: (path, request) => loadDatabase(parts, path, request).finally(() => cleanUpLoad(path)),
+  };
+}
+
+/** The timeout for each chunk. Long enough for an election, or for writes that are waiting for a slow disk. */
+const CHUNK_MS = 60_000;
+
+interface LoadParts {
+  readonly datastore: Datastore;
+  readonly clock: Clock;
+  readonly disk: Pick<DiskWatch, "state" | "watermarkBytes">;
+  /** Returns the free space of the other nodes that have a replica. */
+  readonly others: () => readonly FreeSpace[];
+}
+
+/** See `DatabaseService.load`. */
+async function loadDatabase(
+  { datastore, clock, disk, others }: LoadParts,
+  path: string,
+  { isAdded, only, admitKeys }: LoadRequest,
+): Promise<Loaded> {
+  // The purpose of a restore may be to free disk space, so a restore may take the free space below the watermark.
+  const leaveBytes = isAdded ? disk.watermarkBytes : reserveBytes(disk.watermarkBytes);
+  const parts = await prepareLoad(path, clock, { leaveBytes, only: isAdded ? "sql" : only });
+  const neededBytes = leaveBytes + (await bytesToLoad(path, parts, isAdded));
+  const nodes = [await ownFreeSpace(path), ...others()];
+  if (parts.includes("etcd")) admitKeys();
+  const id = await openSession(datastore, "node", new Deadline(clock, CHUNK_MS));
+  let sequence = 0;
+  let counts: readonly number[] = [];
+  for await (const chunks of readParts(path, parts)) {
+    sequence += 1;
+    const isEnd = chunks.chunk === null;
+    const adds = isEnd && isAdded && { adds: true as const };
+    const proposal = { kind: "load", session: { id, sequence }, ...chunks, ...adds } as const;
+    const timeoutMs = isEnd ? fileTimeoutMs(sequence * LOAD_CHUNK_BYTES_MAX) : CHUNK_MS;
+    counts = readCounts(await datastore.write(proposal, new Deadline(clock, timeoutMs)), isEnd);
+    if (sequence > 1) continue;
+    // The first entry has dropped the chunks of any interrupted load, so the reclaimed space is now known. Check the free space before
+    // sending the last entry, because a node without enough space to apply that entry would be stuck.
+    const droppedBytes = counts.reduce((sum, bytes) => sum + bytes, 0);
+    for (const node of nodes) requireFreeSpace(node, neededBytes - droppedBytes);
+  }
+  const [rows = null, keys = null] = counts;
+  return { rows: parts.includes("sql") ? rows : null, keys };
+}
+
+/** Returns the count that each database file reported (see `DatabaseLoader.run`). Throws if either file rejected the entry. */
+function readCounts(results: CommandResult, isEnd: boolean): readonly number[] {
+  return results.map((result) => {
+    if (result.kind === "changed") return result.rowsAffected;
+    invariant(result.kind === "error", "a load has a result of another kind");
+    if (!isEnd || results.every(({ kind }) => kind === "error")) throw loadRefused(result);
+    // This should not happen, because both parts passed a dry run. But each file commits independently, so one can fail alone.
+    throw new TrivetError(
+      "outcome-unknown",
+      `The backup was only partly restored. Restore it again. ${result.message}`,
+    );
+  });
+}

@@ -1,0 +1,89 @@
+import { type KeyObject, randomBytes } from "node:crypto";
+import { existsSync } from "node:fs";
+import { appendFile } from "node:fs/promises";
+import { type FlagSpec, type ParsedArguments, UsageError } from "../../../cli/command.ts";
+import { readTextFile } from "../../../cli/read-text-file.ts";
+import { parseSigningKey } from "../../../services/fleet/signature.ts";
+
+/** The private part of a fleet's directory. `trivet fleet init` creates it, and later commands find their keys and passwords in it. */
+export const SECRETS = "secrets";
+export const SECRET_MODE = 0o600;
+const PASSWORD_BYTES = 24;
+
+/** The broker users of head office. A second login as the same user ends the first, so commands that run for long have their own. */
+export const OFFICE_USERS = ["operator", "rollout", "collector"] as const;
+export type OfficeUser = (typeof OFFICE_USERS)[number];
+
+export function secretPath(name: string): string {
+  return `${SECRETS}/${name}`;
+}
+
+/** Returns the paths of a site's secrets. `credentials` is the site file, with the site's identity and its login for the broker. */
+export function sitePaths(
+  site: string,
+): Readonly<Record<"credentials" | "clusterKey" | "consolePassword", string>> {
+  return {
+    credentials: secretPath(`${site}.site`),
+    clusterKey: secretPath(`${site}.cluster-key`),
+    consolePassword: secretPath(`${site}.console-password`),
+  };
+}
+
+/** A flag that names a private key. Its default is a file in `secrets/`. */
+export interface KeyFlag extends FlagSpec {
+  readonly defaultPath: string;
+  /** Throws a `UsageError` if the file is missing or unreadable, and `refused` if it has no Ed25519 key. */
+  read(args: ParsedArguments): KeyObject;
+}
+
+function keyFlag(name: string, file: string, what: string): KeyFlag {
+  const defaultPath = secretPath(file);
+  const read = (args: ParsedArguments): KeyObject => {
+    if (!args.has(name) && !existsSync(defaultPath))
+      throw new UsageError(`There is no ${defaultPath} in this directory. Pass ${what} with --${name} FILE`);
+    const path = args.text(name) ?? defaultPath;
+    return parseSigningKey(readTextFile(path), path);
+  };
+  return { name, placeholder: "FILE", doc: `${what} (default ${defaultPath})`, defaultPath, read };
+}
+
+export const FLEET_KEY = keyFlag("key", "fleet.key", "the key that signs the fleet's documents");
+export const GRANT_KEY = keyFlag("grant-key", "grant.key", "the key that signs grants and orders");
+/** The key of the person at this desk, and the file with that person's grant. */
+export const [OWN_KEY, OWN_GRANT] = [secretPath("operator.key"), secretPath("operator.grant")];
+export const COLLECTOR_KEY = keyFlag("key", "collector.key", "the collector's key");
+
+/** Returns the flag for the key that signs software. Its name is `key` unless the command also takes the fleet's key. */
+export function artifactKeyFlag(name: "key" | "artifact-key" = "key"): KeyFlag {
+  return keyFlag(name, "artifact.key", "the key that signs artifacts");
+}
+
+export function newPassword(): string {
+  return randomBytes(PASSWORD_BYTES).toString("base64url");
+}
+
+export function passwordPath(user: string): string {
+  return secretPath(`${user}.password`);
+}
+
+/** Throws a `UsageError` unless the file has exactly one line. */
+export function readPassword(path: string): string {
+  const password = readTextFile(path).replace(/\r?\n$/, "");
+  // Reject control characters, and also a byte order mark, which would become part of the password.
+  if (/^[^\p{Cc}\uFEFF]+$/u.test(password)) return password;
+  throw new UsageError(`${path} must contain the password on one line, without a byte order mark`);
+}
+
+/** Adds the site's present cluster key to the list of those that the site has replaced, or has been ordered to replace. */
+export async function retireClusterKey(site: string): Promise<void> {
+  const path = sitePaths(site).clusterKey;
+  const key = readTextFile(path).trim();
+  if (!isRetiredKey(site, key))
+    await appendFile(`${path}.old`, `${key}\n`, { mode: SECRET_MODE, flush: true });
+}
+
+/** True if `retireClusterKey` has listed this key, which is in hex. */
+export function isRetiredKey(site: string, key: string): boolean {
+  const path = `${sitePaths(site).clusterKey}.old`;
+  return existsSync(path) && readTextFile(path).includes(key);
+}

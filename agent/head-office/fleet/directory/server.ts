@@ -1,0 +1,161 @@
+import { generateKeyPairSync, pbkdf2Sync, randomBytes } from "node:crypto";
+import { existsSync } from "node:fs";
+import { chmod, mkdir, readFile } from "node:fs/promises";
+import { isIPv6 } from "node:net";
+import { dirname, join } from "node:path";
+import { UsageError } from "../../../cli/command.ts";
+import { readTextFile } from "../../../cli/read-text-file.ts";
+import { isLoopbackHost } from "../../../core/config/setting-kind.ts";
+import { ALWAYS } from "../../../core/tls/authority.ts";
+import { signCertificate, toPem } from "../../../core/tls/sign-certificate.ts";
+import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
+import { formatUrl } from "../../../platform/listen.ts";
+import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
+import type { Fleet } from "./fleet-file.ts";
+import { SECRET_MODE, secretPath } from "./secrets.ts";
+
+/**
+ * A fleet's `server/` directory has everything that its broker and its web server need. It is copied to a machine on the internet, so it
+ * must never get a key that signs documents or software, a cluster key, or a password in plain text. Its templates are in `configs/server/`.
+ */
+export const SERVER = "server";
+/** The directory that the web server serves. */
+export const UPDATES = `${SERVER}/updates`;
+const [PASSWORDS, ACL] = [`${SERVER}/mosquitto.passwd`, `${SERVER}/mosquitto.acl`];
+export const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
+/** A second login as the same user ends the first. So each person gets this many users, and each running command takes one of them. */
+const USERS_PER_PERSON = 8;
+const [BROKER_PORT, WEB_PORT] = [8883, 8443];
+const PATH_BYTES = 16;
+/** The parameters of `mosquitto_passwd`. Mosquitto 2.0.11 accepts no other length of salt or hash. */
+const HASH = { iterations: 101, saltBytes: 12, bytes: 64 };
+
+/** Broker passwords by user name. Null removes the user. */
+type Logins = ReadonlyMap<string, string | null>;
+
+/**
+ * Fills the empty directory `server/`, and writes the key of its CA to `secrets/`. `host` is the DNS name or IP address at which the sites
+ * reach the server. If that is a loopback address, the server listens only there. Resolves with the server's entries for `fleet.json`.
+ */
+export async function writeServer(
+  fleet: string,
+  host: string,
+  logins: Logins,
+): Promise<Pick<Fleet, "broker" | "authorities" | "updates">> {
+  const updates = new URL(
+    `${formatUrl("https", host, WEB_PORT)}/${randomBytes(PATH_BYTES).toString("hex")}/`,
+  );
+  const isLocal = isLoopbackHost(host);
+  const webAddresses = isLocal ? [isIPv6(host) ? `[${host}]` : host] : ["0.0.0.0", "[::]"];
+  const values: Readonly<Record<string, string | number>> = {
+    FLEET: fleet,
+    HOST: host,
+    BROKER_PORT,
+    WEB_PORT,
+    BROKER_LISTENER: isLocal ? `${BROKER_PORT} ${host}` : BROKER_PORT,
+    WEB_LISTENERS: webAddresses.map((address) => `listen ${address}:${WEB_PORT} ssl;`).join("\n    "),
+    UPDATES_PATH: updates.pathname,
+  };
+  const templates: Readonly<Record<string, string>> = JSON.parse(
+    await readFile(new URL("./server.json", import.meta.url), "utf8"),
+  );
+  for (const [name, template] of Object.entries(templates)) {
+    // `install.sh` fills in @DIRECTORY@, because only the server knows it.
+    const text = template.replace(/@(\w+)@/g, (all, variable) => `${values[variable] ?? all}`);
+    await mkdir(dirname(join(SERVER, name)), { recursive: true });
+    await replaceFileAt(join(SERVER, name), text, name.endsWith(".sh") ? 0o755 : 0o644);
+  }
+  // The web server runs as another user, so the mode must not depend on the operator's umask.
+  await mkdir(UPDATES);
+  await chmod(UPDATES, 0o755);
+  await replaceFileAt(PASSWORDS, withLogins("", logins), SECRET_MODE);
+  const authorities = await writeCertificates(fleet, host);
+  return { broker: formatUrl("mqtts", host, BROKER_PORT), authorities, updates: updates.href };
+}
+
+/** Creates a CA and the server's certificate, and resolves with the CA's certificate. Neither expires, since no one would renew them. */
+async function writeCertificates(fleet: string, host: string): Promise<string> {
+  const newKeys = () => generateKeyPairSync("ec", { namedCurve: "prime256v1" });
+  const [own, server] = [newKeys(), newKeys()];
+  const authority = { ...own, name: { organization: fleet, commonName: "Trivet fleet authority" } };
+  const authorityCertificate = toPem(
+    signCertificate(
+      { subject: authority.name, publicKey: own.publicKey, use: "authority", ...ALWAYS },
+      authority,
+    ),
+  );
+  const subject = { organization: fleet, commonName: "Trivet fleet server" };
+  const certificate = signCertificate(
+    { subject, publicKey: server.publicKey, names: [host], use: "node", ...ALWAYS },
+    authority,
+  );
+  const pem = { type: "pkcs8", format: "pem" } as const;
+  await replaceFileAt(secretPath("ca.key"), `${own.privateKey.export(pem)}`, SECRET_MODE);
+  await replaceFileAt(join(SERVER, "ca.crt"), authorityCertificate);
+  await replaceFileAt(join(SERVER, "tls.key"), `${server.privateKey.export(pem)}`, SECRET_MODE);
+  await replaceFileAt(join(SERVER, "tls.crt"), toPem(certificate));
+  return authorityCertificate;
+}
+
+/** Throws a `UsageError` if the fleet has a server whose directory is not here. Call this before writing anything. */
+export function assertServerPresent({ hasServer }: Pick<Fleet, "hasServer">): void {
+  if (!hasServer || existsSync(PASSWORDS)) return;
+  throw new UsageError(
+    `There is no ${PASSWORDS}. Copy ${SERVER}/ back from your server. If you now run your own broker, set "hasServer" to false in fleet.json`,
+  );
+}
+
+/** Returns the users to whom the broker's access list gives rights of their own. Throws a `UsageError` if the list is missing. */
+export function listPrivilegedUsers(): readonly string[] {
+  return Array.from(readTextFile(ACL).matchAll(/^user +(\S+)/gm), ([, user = ""]) => user);
+}
+
+/** Adds users to the broker's password file, or replaces their passwords. */
+export function letIn(logins: Logins): Promise<void> {
+  return replaceFileAt(PASSWORDS, withLogins(readTextFile(PASSWORDS), logins));
+}
+
+/** Returns the broker users of a person. No site id has an `@`. */
+export function usersOf(person: string): readonly string[] {
+  return Array.from({ length: USERS_PER_PERSON }, (_, nth) => `${person}@${nth + 1}`);
+}
+
+/** Lets a person log in with this password, to use the tunnels and read the labels of these sites (null for all). Null removes the person. */
+export async function setPersonLogin(
+  fleet: string,
+  person: string,
+  login: { readonly password: string; readonly sites: readonly string[] | null } | null,
+): Promise<void> {
+  const users = usersOf(person);
+  const rules = (login?.sites ?? ["+"]).flatMap((name) => {
+    const { tunnelIn, tunnelOut, online, site } = fleetTopics({ fleet, site: name });
+    return [`write ${tunnelIn}`, `read ${tunnelOut}`, `read ${online}`, `read ${site}`];
+  });
+  const lines = [...rules, `readwrite ${fleetTopics({ fleet, site: "" }).echo}`].map(
+    (rule) => `topic ${rule}`,
+  );
+  const blocks = login === null ? [] : users.map((user) => [`user ${user}`, ...lines].join("\n"));
+  const others = readTextFile(ACL)
+    .trimEnd()
+    .split("\n\n")
+    .filter((block) => !users.some((user) => block.startsWith(`user ${user}\n`)));
+  // The access list comes first, because the server reloads both files when the passwords change.
+  await replaceFileAt(ACL, `${[...others, ...blocks].join("\n\n")}\n`);
+  await letIn(new Map(users.map((user) => [user, login?.password ?? null])));
+}
+
+/** Returns the text of a Mosquitto password file with `logins` in it. The lines of other users stay as they are. */
+function withLogins(text: string, logins: Logins): string {
+  const others = text.split("\n").filter((line) => line !== "" && !logins.has(line.split(":", 1).join()));
+  const lines = [...logins].flatMap(([user, password]) =>
+    password === null ? [] : `${user}:${hashPassword(password)}`,
+  );
+  return [...others, ...lines, ""].join("\n");
+}
+
+/** Returns `$7$ITERATIONS$SALT$HASH`, Mosquitto's format for PBKDF2 with SHA-512. */
+function hashPassword(password: string): string {
+  const salt = randomBytes(HASH.saltBytes);
+  const hash = pbkdf2Sync(password, salt, HASH.iterations, HASH.bytes, "sha512");
+  return `$7$${HASH.iterations}$${salt.toString("base64")}$${hash.toString("base64")}`;
+}

@@ -1,0 +1,143 @@
+import { basename } from "node:path";
+import type { ProblemId } from "../../../core/status/problem-kinds.ts";
+import { needsAttention } from "../../../core/status/problems.ts";
+import { printable } from "../../../platform/text/text.ts";
+import { isAboutChange, isFailure, isGap } from "../../../services/fleet/site/change-problems.ts";
+import { type FleetReport, hashDocument } from "../../../services/fleet/site/fleet-report.ts";
+import type { ReportedProblem } from "../../../services/fleet/site/reported-problems.ts";
+import type { PolledSite } from "../broker/fleet-broker.ts";
+import type { Rollout } from "./rollout.ts";
+
+/** The stages of a site's progress with a document, in display order. */
+const STAGES = [
+  "good",
+  "failed",
+  "applying",
+  "updating",
+  "waiting",
+  "silent",
+  "incomplete",
+  "excluded",
+  "offline",
+  "skipped",
+] as const;
+const NAMES_MAX = 10;
+
+export interface SiteProgress {
+  readonly site: string;
+  /**
+   * A site is `updating` while it downloads or installs software, and `waiting` while an update waits for its time window or its turn. A
+   * `silent` site took part in the rollout and then stopped responding, whereas an `offline` site never took part. An `excluded` site has
+   * the document, but the new software does not apply to that site.
+   */
+  readonly stage: (typeof STAGES)[number];
+  /** Why the site is not `good`, according to its report. For a `good` site, this may name a setting that one of its boxes overrides. */
+  readonly reason?: string | undefined;
+}
+
+type SentDocument = ReturnType<typeof sentDocument>;
+
+/** Identifies a published document for `progressOf`. If `software` is given, a site's progress with any other software is ignored. */
+export function sentDocument(
+  name: "fleet" | "site",
+  version: number,
+  bytes: Uint8Array,
+  software?: Rollout["software"],
+) {
+  return { name, version, digest: hashDocument(bytes), software } as const;
+}
+
+/**
+ * Returns the site's problems that the document `version` could have caused, apart from those about its progress. A version is the Unix time
+ * at which its document was written. A site reports unsent data only after ten minutes, so a backlog that first shows during a rollout may
+ * well be older than the document.
+ */
+function findHarm(
+  { problems, unsentSince = Infinity }: FleetReport,
+  version: number,
+): readonly ReportedProblem[] {
+  const isExcused = ({ id }: ReportedProblem): boolean =>
+    // Anyone on the site's network can send messages with another key, and must not be able to undo a rollout that way.
+    id === "nodes-use-different-keys" || (id === "head-office-is-behind" && unsentSince < version);
+  return problems.filter(
+    (problem) => needsAttention(problem) && !isAboutChange(problem) && !isExcused(problem),
+  );
+}
+
+/** See `findHarm`. */
+export function isHealthy(report: FleetReport, version: number): boolean {
+  return findHarm(report, version).length === 0;
+}
+
+/**
+ * Derives a site's progress with the document `sent` from the site's report. A site that has not responded is `offline`. A site that was
+ * healthy and is now degraded still counts as `applying`, because the document may be the cause.
+ */
+export function progressOf(
+  site: string,
+  polled: PolledSite,
+  sent: SentDocument,
+  wasHealthy = false,
+): SiteProgress {
+  if (polled.report === null || !polled.hasAnswered) return { site, stage: "offline" };
+  const { seen, state, problems, software: installed } = polled.report;
+  const all = problems.filter(isAboutChange);
+  const changes = all.filter(
+    ({ subject }) =>
+      !subject.startsWith("software/") || !sent.software || Object.hasOwn(sent.software, basename(subject)),
+  );
+  const find = (wanted: ProblemId) => changes.find(({ id }) => id === wanted);
+  // Compare the digest, because the site may still be reporting that it refused an earlier document.
+  const refusal = changes.find(
+    ({ id, subject, digest = sent.digest }) =>
+      id === "a-document-is-refused" && subject === sent.name && digest === sent.digest,
+  );
+  if (refusal) return { site, stage: "failed", reason: refusal.text };
+  if (seen[sent.name] !== sent.version) return { site, stage: "applying" };
+  const failure = changes.find(isFailure);
+  if (failure || (state === "failed" && changes.length === all.length))
+    return { site, stage: "failed", reason: failure?.text };
+  const [harm] = findHarm(polled.report, sent.version);
+  if (harm && (wasHealthy || harm.severity === "critical"))
+    return { site, stage: "applying", reason: harm.text };
+  const [running, pending] = [find("an-update-is-running"), find("an-update-is-pending")];
+  if (running) return { site, stage: "updating", reason: running.text };
+  if (pending) return { site, stage: "waiting", reason: pending.text };
+  if (state === "applying" && !all.some(({ id }) => id === "an-update-is-running"))
+    return { site, stage: "applying", reason: changes[0]?.text };
+  for (const [name, versions] of Object.entries(sent.software ?? {}))
+    if (versions.length > 0 && !versions.some((each) => `${installed[name]}`.split(", ").includes(each)))
+      return {
+        site,
+        stage: "excluded",
+        reason: `${name} ${versions[0]} is for another architecture, or a rule overrides it`,
+      };
+  const gap = changes.find(isGap);
+  return {
+    site,
+    stage: gap ? "incomplete" : "good",
+    reason: (gap ?? find("a-box-overrides-the-fleet"))?.text,
+  };
+}
+
+export function sitesAt(all: readonly SiteProgress[], ...stages: readonly SiteProgress["stage"][]): string[] {
+  return all.filter(({ stage }) => stages.includes(stage)).map(({ site }) => site);
+}
+
+/** Returns a summary such as `3 good, 1 failed (0421)`, followed by the reasons of at most `NAMES_MAX` sites. */
+export function describeProgress(all: readonly SiteProgress[]): string {
+  const counts = STAGES.flatMap((stage) => {
+    const sites = sitesAt(all, stage);
+    if (stage === "good") return [`${sites.length} good`];
+    return sites.length === 0 ? [] : [`${sites.length} ${stage} (${describeSites(sites)})`];
+  });
+  const reasons = [...STAGES.slice(1), "good"]
+    .flatMap((each) => all.filter(({ stage, reason }) => stage === each && reason !== undefined))
+    .slice(0, NAMES_MAX)
+    .map(({ site, reason }) => printable(`  ${site}: ${reason}`));
+  return [counts.join(", "), ...reasons].join("\n");
+}
+
+export function describeSites(sites: readonly string[]): string {
+  return `${sites.slice(0, NAMES_MAX).join(", ")}${sites.length > NAMES_MAX ? ", …" : ""}`;
+}
