@@ -81,7 +81,7 @@ function pack(unpacked: string, content: string, name: string, algorithm: string
   return execFileSync(`${algorithm}sum`, [name], { cwd, encoding: "utf8" });
 }
 
-/** Runs a script of `systemd/` in `directory`, while a web server with the files of that directory stands in for upstream. */
+/** Runs a script of `packaging/` in `directory`, while a web server with the files of that directory stands in for upstream. */
 async function runWithUpstream(directory: string, script: string, flags: readonly string[]): Promise<void> {
   const server = createServer(({ url = "" }, response) => {
     createReadStream(join(directory, basename(url)))
@@ -92,7 +92,7 @@ async function runWithUpstream(directory: string, script: string, flags: readonl
   const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
   for (const [name, text] of Object.entries(SOURCES))
     writeFileSync(join(directory, name), text.replace(/https:\/\/[^/]+/g, origin));
-  const args = [projectPath(`systemd/${script}`), "--cache", "cache", ...flags];
+  const args = [projectPath(`packaging/${script}`), "--cache", "cache", ...flags];
   await promisify(execFile)(process.execPath, args, { cwd: directory }).finally(() => server.close());
 }
 

@@ -31,9 +31,9 @@ export function newDirectory(prefix: string): string {
   return mkdtempSync(join(directory, `${prefix}-`));
 }
 
-/** Builds one package of a release from `dist/`, with its script in `systemd/`. Returns its path, which exists until this process exits. */
+/** Builds one package of a release from `dist/`, with its script in `packaging/`. Returns its path, which exists until this process exits. */
 export function makePackage(kind: "deb"): string {
   const to = newDirectory(kind);
-  execFileSync(process.execPath, [projectPath(`systemd/make-${kind}.mjs`), "--to", to], { stdio: "pipe" });
+  execFileSync(process.execPath, [projectPath(`packaging/make-${kind}.mjs`), "--to", to], { stdio: "pipe" });
   return join(to, ...readdirSync(to));
 }

@@ -14,7 +14,7 @@ const BUILDS = process.env["TEST_BUILDS"] || newDirectory("builds");
 mkdirSync(BUILDS, { recursive: true });
 
 function runScript(name: string, ...flags: readonly string[]): Promise<unknown> {
-  return promisify(execFile)(process.execPath, [projectPath(`systemd/${name}`), ...flags]);
+  return promisify(execFile)(process.execPath, [projectPath(`packaging/${name}`), ...flags]);
 }
 
 /** Resolves with the directory of a release. Only this machine's architecture gets Kubernetes and Node, since there are no others here. */

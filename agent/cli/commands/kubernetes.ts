@@ -145,7 +145,7 @@ export const imageCommand: CommandGroup = {
   subcommands: [importImages],
 };
 
-/** `fdName` must match the `FileDescriptorName` in `systemd/kubernetes/units/trivet-kubernetes.socket`. */
+/** `fdName` must match the `FileDescriptorName` in `systemd/kubernetes/trivet-kubernetes.socket`. */
 const SOCKET = { fdName: "kubernetes", flag: "--standalone", idleMs: 20_000 };
 
 export const kubernetesHostCommand: Command = {

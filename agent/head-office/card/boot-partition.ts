@@ -10,7 +10,7 @@ export type CardFiles = Readonly<Record<string, string>>;
 
 /**
  * cloud-init runs this script early in each boot. It is vendor data, so that the user data of Raspberry Pi Imager stays in effect. It only
- * enables `systemd/card.sh`, which unlike cloud-init tries again until the network is there.
+ * enables `packaging/card.sh`, which unlike cloud-init tries again until the network is there.
  */
 const VENDOR_DATA = `#cloud-boothook
 #!/bin/sh

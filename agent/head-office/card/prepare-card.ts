@@ -17,7 +17,7 @@ import { refreshClusterKey } from "./cluster-key.ts";
 import { readNetworkFlags } from "./network.ts";
 import { assertRoom, copyPackages, findPackages } from "./packages.ts";
 
-// `systemd/card.sh` reads these files on the box, and `systemd/image/boot/card/trivet/README.txt` describes them.
+// `packaging/card.sh` reads these files on the box, and `packaging/image/boot/card/trivet/README.txt` describes them.
 const [KEY, STATUS, PACKAGES] = ["trivet/trivet-key", "trivet/status.txt", "trivet/packages"];
 /** Says whose card this is. It has no secret, so it stays on the card. */
 const LABEL = "trivet/card.json";

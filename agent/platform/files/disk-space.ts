@@ -27,7 +27,7 @@ export function diskSpaceAt(path: string): DiskSpace {
 /** ext4 keeps up to this many blocks for its own use. It reports them as free, but no process can write to them. */
 const EXT4_OWN_BLOCKS = 4_096;
 
-/** True if this process may use the file system's reserved blocks. See `systemd/kubernetes/reserve-disk.sh`. */
+/** True if this process may use the file system's reserved blocks. See `packaging/kubernetes/reserve-disk.sh`. */
 async function isReserveOurs(path: string): Promise<boolean> {
   const mount = findMount(await realpath(path), (await systemFilesAt("").read("proc/self/mountinfo")) ?? "");
   return mount?.fsOptions.includes(`resuid=${process.getuid?.()}`) === true;

@@ -8,6 +8,9 @@ import { t } from "tap";
 import type { Role } from "../../../agent/core/security/access-tokens.ts";
 import { formatKeyLine } from "../../../agent/services/fleet/signature.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { KUBERNETES_OPERATIONS } from "../../../docs/generate/api/admin-operations.ts";
+import { OPERATIONS } from "../../../docs/generate/api/groups.ts";
+import { FLEET_TOPICS, VERIFY_PROGRAM } from "../../../docs/generate/mqtt.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
@@ -15,9 +18,6 @@ import { assertDescribed, assertReportDescribed } from "../../harness/openapi.ts
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { KUBERNETES_OPERATIONS } from "../../reference/api/admin-operations.ts";
-import { OPERATIONS } from "../../reference/api/groups.ts";
-import { FLEET_TOPICS, VERIFY_PROGRAM } from "../../reference/mqtt.ts";
 
 /** Checks docs/reference/openapi.yaml and mqtt.md against three real agents. The subtests build on each other. */
 

@@ -10,6 +10,7 @@ import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { ClusterStream } from "../../../agent/services/cluster-stream.ts";
 import { FleetService } from "../../../agent/services/fleet/site/fleet-service.ts";
+import { OPERATIONS } from "../../../docs/generate/api/groups.ts";
 import { start, statusOf, talk } from "../../harness/api/api-fixture.ts";
 import { noDatabase } from "../../harness/api/no-database.ts";
 import { sampleObserver } from "../../harness/api/sample-observer.ts";
@@ -19,7 +20,6 @@ import { NO_UPDATES } from "../../harness/fleet/sample-release.ts";
 import { ServiceTrio } from "../../harness/store/service-trio.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { OPERATIONS } from "../../reference/api/groups.ts";
 
 /** The routes of the reference, without those of the services that this test does not start. */
 const SERVED = OPERATIONS.filter(({ route }) => !/ \/(?:logs|doctor|hardware|agents|kubernetes)/.test(route));

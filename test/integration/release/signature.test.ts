@@ -10,8 +10,8 @@ import { makeReleaseKey, RELEASE_KEY } from "../../harness/release-key.ts";
 
 needPrograms("openssl", "dpkg");
 
-const { ensureKey, readKey, signRelease } = await import(projectPath("systemd/sign-release.mjs"));
-const { VERSION } = await import(projectPath("systemd/package.mjs"));
+const { ensureKey, readKey, signRelease } = await import(projectPath("packaging/sign-release.mjs"));
+const { VERSION } = await import(projectPath("packaging/package.mjs"));
 const PACKAGE = `trivet_${VERSION}_all.deb`;
 
 /** A signed release with one package. A real package takes half a minute to build, and nothing here unpacks it. */
@@ -97,7 +97,7 @@ t.test("ensureKey() creates a key that only its owner can read, and then keeps i
 t.test("npm run release fails if the file in --key is missing or empty, and invents no key", async (t) => {
   const directory = newDirectory("workflow");
   const key = join(directory, "release.key");
-  const args = [projectPath("systemd/make-release.mjs"), "--key", key, "--to", join(directory, "release")];
+  const args = [projectPath("packaging/make-release.mjs"), "--key", key, "--to", join(directory, "release")];
   const release = () => spawnSync(process.execPath, args, { encoding: "utf8" });
   t.match(release(), { status: 1, stderr: /^Cannot read the release key/ });
   t.notOk(existsSync(key));

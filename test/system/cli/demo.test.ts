@@ -40,7 +40,7 @@ else {
 
 /** Runs one script of `npm run release`, and returns the name of the file that it writes to the empty `folder`. */
 function make(script: string, folder: string): string {
-  execFileSync(process.execPath, [projectPath("systemd", script), "--to", folder]);
+  execFileSync(process.execPath, [projectPath("packaging", script), "--to", folder]);
   return readdirSync(folder)[0] ?? "";
 }
 

@@ -44,7 +44,7 @@ export const EMULATORS = {
   arm64: {
     ...{ program: "qemu-system-aarch64", files: [U_BOOT], options: "console=ttyAMA0", hasNetwork: true },
     async argsFor(card, nic) {
-      const { withoutInput } = await import(pathToFileURL(projectPath("systemd/u-boot.mjs")).href);
+      const { withoutInput } = await import(pathToFileURL(projectPath("packaging/u-boot.mjs")).href);
       const firmware = `${card.path}.u-boot`;
       await writeFile(firmware, withoutInput(await readFile(U_BOOT)));
       return [

@@ -18,7 +18,7 @@ const ATTACK_MS = 60_000;
 const GAP_MS = 10_000;
 const MEMORY_KB = 3 * 2 ** 20;
 const AGENT_UID = 61_234;
-const RESERVE_DISK = projectPath("systemd/kubernetes/reserve-disk.sh");
+const RESERVE_DISK = projectPath("packaging/kubernetes/reserve-disk.sh");
 
 /** Caps the box's memory and processes, so that no attack can harm this machine. The agent runs as a user, as it does under systemd. */
 const CAP = `set -e

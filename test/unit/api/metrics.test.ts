@@ -3,10 +3,10 @@ import { connect } from "node:net";
 import t from "tap";
 import { createLineLogger } from "../../../agent/platform/logger.ts";
 import { DurationHistogram, MetricsText } from "../../../agent/platform/text/metrics-text.ts";
+import { findMetrics } from "../../../docs/generate/metrics.ts";
 import { post, start } from "../../harness/api/api-fixture.ts";
 import { sampleObserver } from "../../harness/api/sample-observer.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
-import { findMetrics } from "../../reference/metrics.ts";
 import { type MetricFamily, parseMetrics } from "./parse-metrics.ts";
 
 /** Prometheus' base units, and the suffixes that need no unit (prometheus.io/docs/practices/naming). */

@@ -3,11 +3,11 @@ import { Validator } from "@seriousme/openapi-schema-validator";
 import { t } from "tap";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { routesOf } from "../../../agent/services/kubernetes/node/routes.ts";
+import { KUBERNETES_OPERATIONS } from "../../../docs/generate/api/admin-operations.ts";
+import { OPERATIONS } from "../../../docs/generate/api/groups.ts";
+import { EXAMPLE_REPORT, FLEET_TOPICS, siteAccess } from "../../../docs/generate/mqtt.ts";
 import { assertReportDescribed } from "../../harness/openapi.ts";
 import { projectPath } from "../../harness/project.ts";
-import { KUBERNETES_OPERATIONS } from "../../reference/api/admin-operations.ts";
-import { OPERATIONS } from "../../reference/api/groups.ts";
-import { EXAMPLE_REPORT, FLEET_TOPICS, siteAccess } from "../../reference/mqtt.ts";
 
 t.test("openapi.yaml is valid OpenAPI 3.1", async (t) => {
   const validator = new Validator();

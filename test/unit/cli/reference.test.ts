@@ -1,7 +1,7 @@
 import { readFileSync } from "node:fs";
 import { t } from "tap";
+import { PAGES } from "../../../docs/generate/main.ts";
 import { projectPath } from "../../harness/project.ts";
-import { PAGES } from "../../reference/main.ts";
 
 t.test("the reference pages match the code", async (t) => {
   for (const { path, render } of PAGES)

@@ -24,14 +24,14 @@ const root = scratchDirectory();
 addProgram();
 addDocuments();
 writeFileSync(join(make("DEBIAN"), "conffiles"), "/etc/trivet/trivet.yaml\n");
-buildDeb(root, "systemd/debian", { VERSION }, { to: flags.to, compression: "xz" });
+buildDeb(root, "packaging/debian", { VERSION }, { to: flags.to, compression: "xz" });
 
 function addProgram() {
   add("dist", LIBRARY, (path) => !isPackage(path));
   for (const name of readdirSync(join(root, LIBRARY))) chmodSync(join(root, LIBRARY, name), 0o644);
   add("firmware-hooks", `${LIBRARY}/firmware-hooks`);
-  add("systemd/node.sh", `${LIBRARY}/node`);
-  add("systemd/card.sh", `${LIBRARY}/card.sh`);
+  add("packaging/node.sh", `${LIBRARY}/node`);
+  add("packaging/card.sh", `${LIBRARY}/card.sh`);
   for (const path of ["trivet.mjs", "addons.mjs", "fence.sh"].map((name) => join(root, LIBRARY, name))) {
     writeFileSync(
       path,
@@ -40,7 +40,7 @@ function addProgram() {
     chmodSync(path, 0o755);
   }
   symlinkSync("../lib/trivet/trivet.mjs", join(make("usr/bin"), "trivet"));
-  for (const name of readdirSync(import.meta.dirname).filter((each) => each.startsWith("trivet")))
+  for (const name of readdirSync(join(PROJECT, "systemd")).filter((each) => each.startsWith("trivet")))
     add(`systemd/${name}`, `${UNITS}/${name}`);
   add("systemd/kubelet-fence.conf", `${UNITS}/trivet-kube@kubelet.service.d/fence.conf`);
   add("configs/trivet.yaml", "etc/trivet/trivet.yaml");
@@ -56,7 +56,7 @@ function addDocuments() {
   add("examples", `${documents}/examples`);
   for (const name of ["mosquitto.conf", "mosquitto.acl"])
     add(`configs/${name}`, `${documents}/examples/${name}`);
-  add("systemd/debian/lintian-overrides", "usr/share/lintian/overrides/trivet");
+  add("packaging/debian/lintian-overrides", "usr/share/lintian/overrides/trivet");
   const date = buildDate.toUTCString().replace("GMT", "+0000");
   const entry = `trivet (${VERSION}) unstable; urgency=medium\n\n  * Version ${VERSION}.\n\n -- ${maintainer()}  ${date}\n`;
   writePacked(join(root, documents, "changelog.gz"), entry);
@@ -88,7 +88,7 @@ function manualPage() {
 }
 
 function maintainer() {
-  return /^Maintainer: (.*)$/m.exec(readFileSync(join(PROJECT, "systemd/debian/control"), "utf8"))[1];
+  return /^Maintainer: (.*)$/m.exec(readFileSync(join(PROJECT, "packaging/debian/control"), "utf8"))[1];
 }
 
 function make(path) {

@@ -17,5 +17,5 @@ for (const arch of flags.arch) {
     join(makeDirectory(root, "usr/share/doc/trivet-node"), "LICENSE"),
   );
   const fields = { VERSION: `${/^node-v([\d.]+)-/.exec(name)[1]}+${VERSION}`, ARCH: arch };
-  buildDeb(root, "systemd/node", fields, { to: flags.to, compression: "zstd" });
+  buildDeb(root, "packaging/node", fields, { to: flags.to, compression: "zstd" });
 }

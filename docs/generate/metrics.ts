@@ -1,5 +1,5 @@
 import { readdirSync, readFileSync } from "node:fs";
-import { projectPath } from "../harness/project.ts";
+import { projectPath } from "../../test/harness/project.ts";
 import { byTopic, code, codeBlock, joinPage, sentence, type Topic } from "./markdown.ts";
 import { markdownTable, type ReferencePage } from "./page.ts";
 

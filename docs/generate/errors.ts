@@ -6,7 +6,7 @@ import {
   GRPC_STATUS,
   PUBLIC_ERRORS,
 } from "../../agent/platform/errors.ts";
-import { projectPath } from "../harness/project.ts";
+import { projectPath } from "../../test/harness/project.ts";
 import { code, codeBlock, joinPage } from "./markdown.ts";
 import { markdownTable, type ReferencePage } from "./page.ts";
 

@@ -15,7 +15,7 @@ const PROGRAMS = [
 ];
 /** The flags and settings of `agent/privileged/kubernetes-host/programs.ts` are for these. 1.37 is the last one for containerd 1. */
 const RELEASES = /^v(1\.3[3-7]\.\d+)$/;
-const SOURCES = join(PROJECT, "systemd/kubernetes");
+const SOURCES = join(PROJECT, "packaging/kubernetes");
 
 const flags = parseFlags("kubernetes");
 for (const arch of flags.arch) {
@@ -34,7 +34,7 @@ for (const arch of flags.arch) {
     join(SOURCES, "networkd.conf"),
     join(root, "usr/lib/systemd/networkd.conf.d/trivet-kubernetes.conf"),
   );
-  cpSync(join(SOURCES, "units"), join(root, "usr/lib/systemd/system"), { recursive: true });
+  cpSync(join(PROJECT, "systemd/kubernetes"), join(root, "usr/lib/systemd/system"), { recursive: true });
   writeFileSync(
     join(makeDirectory(root, "usr/lib/sysusers.d"), "trivet-kubernetes.conf"),
     "g trivet-kubernetes -\n",
@@ -45,5 +45,5 @@ for (const arch of flags.arch) {
   );
   const fields = { VERSION: `${release}+${VERSION}`, TRIVET: VERSION, ARCH: arch };
   // A small board unpacks zstd many times faster than xz.
-  buildDeb(root, "systemd/kubernetes/debian", fields, { to: flags.to, compression: "zstd" });
+  buildDeb(root, "packaging/kubernetes/debian", fields, { to: flags.to, compression: "zstd" });
 }

@@ -1,6 +1,6 @@
 import { mkdirSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
-import { projectPath } from "../harness/project.ts";
+import { projectPath } from "../../test/harness/project.ts";
 import { COMMANDS_PAGE } from "./commands.ts";
 import { ERRORS_PAGE } from "./errors.ts";
 import { HTTP_PAGE } from "./http.ts";

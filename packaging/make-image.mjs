@@ -195,7 +195,7 @@ function installDebian(arch, packages) {
 function installTrivet(directory, root, packages) {
   const files = join(directory, "files.tar");
   const rights = ["--owner=0", "--group=0", "--mode=u=rwX,go=rX"];
-  run("tar", "--create", "--file", files, ...rights, "--directory", join(PROJECT, "systemd/image"), ".");
+  run("tar", "--create", "--file", files, ...rights, "--directory", join(PROJECT, "packaging/image"), ".");
   run("tar", "--extract", "--file", files, "--directory", root);
   for (const path of packages) cpSync(path, join(root, "packages", basename(path)));
   const enter = [

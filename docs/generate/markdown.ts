@@ -1,7 +1,7 @@
 /** Returns a whole page. Empty paragraphs are left out. */
 export function joinPage(title: string, paragraphs: readonly string[]): string {
   const note =
-    '<!-- "npm run docs:reference" generates this page. Change the code or test/reference/, not this file. -->';
+    '<!-- "npm run docs:reference" generates this page. Change the code or docs/generate/, not this file. -->';
   return `${[`# ${title}`, note, ...paragraphs.filter((text) => text !== "")].join("\n\n")}\n`;
 }
 
@@ -44,7 +44,7 @@ export function byTopic<Item extends { readonly name: string }>(
   for (const { name } of items) {
     const count = topics.filter(({ names }) => names.test(name)).length;
     if (count !== 1)
-      throw new Error(`${name} matches ${count} topics in test/reference/, but must match one.`);
+      throw new Error(`${name} matches ${count} topics in docs/generate/, but must match one.`);
   }
   return topics.flatMap(({ title, names, introduction = "" }) => [
     `${heading} ${title}`,

@@ -1,6 +1,6 @@
 // Copies standard input to standard output, and replaces each position in the bundle with its position in the source.
 //
-//   node systemd/map-stack.mjs [DIRECTORY] < trace.txt
+//   node packaging/map-stack.mjs [DIRECTORY] < trace.txt
 //
 // DIRECTORY holds the source maps of the release that wrote the trace, such as /usr/lib/trivet. The default is dist/.
 import { existsSync, readFileSync } from "node:fs";
