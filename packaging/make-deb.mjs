@@ -5,6 +5,7 @@ import { parseArgs } from "node:util";
 import { gzipSync } from "node:zlib";
 import {
   buildDeb,
+  controlField,
   isDocument,
   isPackage,
   makeDirectory,
@@ -17,7 +18,7 @@ import {
 
 const LIBRARY = "usr/lib/trivet";
 const UNITS = "usr/lib/systemd/system";
-const buildDate = new Date(1_000 * Number(process.env.SOURCE_DATE_EPOCH ?? Date.now() / 1_000));
+const buildDate = new Date(1_000 * Number(process.env["SOURCE_DATE_EPOCH"] ?? Date.now() / 1_000));
 
 const { values: flags } = parseArgs({ options: { to: TO } });
 const root = scratchDirectory();
@@ -65,6 +66,7 @@ function addDocuments() {
 
 /** What `trivet help` says, command by command, in the form that man(1) takes. */
 function manualPage() {
+  /** @param {string} text */
   const literal = (text) =>
     `.nf\n${text
       .trimEnd()
@@ -72,9 +74,12 @@ function manualPage() {
       .replaceAll("-", "\\-")
       .replace(/^([.'])/gm, "\\&$1")}\n.fi\n`;
   const overview = trivet("help", "--all");
-  /** A section for each command that `help` lists, and for its subcommands. */
+  /**
+   * A section for each command that `help` lists, and for its subcommands.
+   * @type {(help: string, path: string[]) => string[]}
+   */
   const sections = (help, path) =>
-    [...help.matchAll(/^ {2}(?!help )([a-z][a-z-]*) {2}/gm)].flatMap(([, name]) => {
+    [...help.matchAll(/^ {2}(?!help )([a-z][a-z-]*) {2}/gm)].flatMap(([, name = ""]) => {
       const words = [...path, name];
       const text = trivet("help", ...words);
       return [`.SS trivet ${words.join(" ")}\n${literal(text)}`, ...sections(text, words)];
@@ -88,18 +93,28 @@ function manualPage() {
 }
 
 function maintainer() {
-  return /^Maintainer: (.*)$/m.exec(readFileSync(join(PROJECT, "packaging/debian/control"), "utf8"))[1];
+  return controlField(readFileSync(join(PROJECT, "packaging/debian/control"), "utf8"), "Maintainer");
 }
 
+/** @param {string} path */
 function make(path) {
   return makeDirectory(root, path);
 }
 
-/** Copies a file or a folder of the project into the package. */
-function add(from, to, filter) {
+/**
+ * Copies a file or a folder of the project into the package.
+ * @param {string} from
+ * @param {string} to
+ * @param {(path: string) => boolean} [filter]
+ */
+function add(from, to, filter = () => true) {
   cpSync(join(PROJECT, from), join(root, to), { recursive: true, verbatimSymlinks: true, filter });
 }
 
+/**
+ * @param {string} path
+ * @param {string} text
+ */
 function writePacked(path, text) {
   writeFileSync(path, gzipSync(text, { level: 9 }));
 }

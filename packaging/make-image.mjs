@@ -39,6 +39,8 @@ import {
 } from "./package.mjs";
 import { withoutInput } from "./u-boot.mjs";
 
+/** @import { Architecture } from "./package.mjs" */
+
 const DEBIAN = "trixie";
 const MIB = 1024 * 1024;
 /** The free space in the root file system until it grows to fill its slot. `etc/repart.d` has the rest of the card's layout. */
@@ -147,6 +149,7 @@ for (const arch of checkArchitectures(flags.arch)) {
   printSize(writeArtifact(directory, arch));
 }
 
+/** @param {Architecture} arch */
 function findPackages(arch) {
   const files = existsSync(flags.release) ? readdirSync(flags.release) : [];
   return ["trivet", ...(flags["no-kubernetes"] ? [] : ["trivet-kubernetes"])].map((name) => {
@@ -158,10 +161,16 @@ function findPackages(arch) {
   });
 }
 
-/** Installs Debian with all that `packages` need. Returns a directory that has the system in `root`, and the boot loaders in `loaders`. */
+/**
+ * Installs Debian with all that `packages` need. Returns a directory that has the system in `root`, and the boot loaders in `loaders`.
+ * @param {Architecture} arch
+ * @param {string[]} packages
+ */
 function installDebian(arch, packages) {
   const { packages: own, loaders } = PLATFORMS[arch];
+  /** @param {string} name */
   const fieldOf = (name) => packages.flatMap((path) => run("dpkg-deb", "--field", path, name).split(","));
+  /** @param {...string} fields */
   const namesIn = (...fields) =>
     fields.flatMap(fieldOf).flatMap((relation) => /[\w.+-]+/.exec(relation) ?? []);
   const given = namesIn("Package");
@@ -180,7 +189,8 @@ function installDebian(arch, packages) {
   ];
   run(
     // Whatever happens, its mounts end with it.
-    ...["unshare", "--mount", "mmdebstrap", "--quiet", "--variant=apt", `--architectures=${arch}`],
+    "unshare",
+    ...["--mount", "mmdebstrap", "--quiet", "--variant=apt", `--architectures=${arch}`],
     ...["--components=main,non-free-firmware", `--include=${included}`],
     ...[...LEFT_OUT, "path-include=/usr/share/doc/*/copyright", "path-include=/usr/share/doc/trivet*"].map(
       (option) => `--dpkgopt=${option}`,
@@ -192,6 +202,11 @@ function installDebian(arch, packages) {
   return base;
 }
 
+/**
+ * @param {string} directory
+ * @param {string} root
+ * @param {string[]} packages
+ */
 function installTrivet(directory, root, packages) {
   const files = join(directory, "files.tar");
   const rights = ["--owner=0", "--group=0", "--mode=u=rwX,go=rX"];
@@ -199,7 +214,6 @@ function installTrivet(directory, root, packages) {
   run("tar", "--extract", "--file", files, "--directory", root);
   for (const path of packages) cpSync(path, join(root, "packages", basename(path)));
   const enter = [
-    "unshare",
     "--pid",
     "--fork",
     `--mount-proc=${root}/proc`,
@@ -207,10 +221,13 @@ function installTrivet(directory, root, packages) {
     "--ignore-environment",
     "PATH=/usr/sbin:/usr/bin",
   ];
-  run(...enter, "chroot", root, "sh", "-ec", `exec 2>&1\n${INSIDE.join("\n")}`);
+  run("unshare", ...enter, "chroot", root, "sh", "-ec", `exec 2>&1\n${INSIDE.join("\n")}`);
 }
 
-/** Removes what mmdebstrap and the packages have taken from this machine, or have made for one box only. */
+/**
+ * Removes what mmdebstrap and the packages have taken from this machine, or have made for one box only.
+ * @param {string} root
+ */
 function forgetThisMachine(root) {
   for (const file of ["etc/hostname", "var/lib/systemd/random-seed"])
     rmSync(join(root, file), { force: true });
@@ -222,21 +239,32 @@ function forgetThisMachine(root) {
   writeFileSync(join(root, "etc/machine-id"), "");
 }
 
-/** Writes the system's number into its files. Returns the version of its kernel. */
+/**
+ * Writes the system's number into its files. Returns the version of its kernel.
+ * @param {string} root
+ */
 function nameSystem(root) {
-  const [kernel] = readdirSync(join(root, "usr/lib/modules"));
-  const [fstab, script] = ["etc/fstab", "boot/system.cfg"].map((path) => join(root, path));
+  const kernel = readdirSync(join(root, "usr/lib/modules"))[0] ?? fail("The system has no kernel.");
+  const [fstab, script] = [join(root, "etc/fstab"), join(root, "boot/system.cfg")];
   for (const path of [fstab, script]) writeFileSync(path, fillIn(path, { NUMBER, KERNEL: kernel }));
   renameSync(script, join(root, `boot/system-${NUMBER}.cfg`));
   appendFileSync(join(root, "usr/lib/os-release"), `IMAGE_ID=trivet\nIMAGE_VERSION=${NUMBER}\n`);
   return kernel;
 }
 
-/** Fills the boot partition from `usr`, the unpacked files of the boot loaders' packages. */
+/**
+ * Fills the boot partition from `usr`, the unpacked files of the boot loaders' packages.
+ * @param {Architecture} arch
+ * @param {string} usr
+ * @param {string} root
+ * @param {string} kernel
+ */
 function addLoaders(arch, usr, root, kernel) {
   const { efi, loaders } = PLATFORMS[arch];
   const boot = join(root, "boot/efi");
-  const target = readdirSync(join(usr, "lib/grub")).find((name) => name.endsWith("-efi"));
+  const target =
+    readdirSync(join(usr, "lib/grub")).find((name) => name.endsWith("-efi")) ??
+    fail("GRUB has no build for UEFI.");
   cpSync(
     join(usr, "lib/grub", target, `monolithic/grub${efi}.efi`),
     join(boot, `EFI/BOOT/BOOT${efi.toUpperCase()}.EFI`),
@@ -261,7 +289,12 @@ function addLoaders(arch, usr, root, kernel) {
     cpSync(join(trees, name), join(boot, name));
 }
 
-/** Writes the file systems to files in `directory`, and then joins them. */
+/**
+ * Writes the file systems to files in `directory`, and then joins them.
+ * @param {string} directory
+ * @param {string} rootType
+ * @param {string} image
+ */
 function writeImage(directory, rootType, image) {
   const root = join(directory, "root");
   const partitions = FAT_PARTITIONS.map(({ folder, label, mib, bits, name, type }) => {
@@ -277,7 +310,10 @@ function writeImage(directory, rootType, image) {
   partitions.push({ file: `${root}.img`, name: `trivet_${NUMBER}`, type: rootType });
 
   const sizes = partitions.map(({ file }) => statSync(file).size / MIB);
-  /** The first and the last MiB are for the partition table. */
+  /**
+   * The first and the last MiB are for the partition table.
+   * @param {number} nth
+   */
   const startOf = (nth) => sizes.slice(0, nth).reduce((sum, mib) => sum + mib, 1);
   writeFileSync(image, "");
   truncateSync(image, (startOf(sizes.length) + 1) * MIB);
@@ -300,7 +336,11 @@ function writeImage(directory, rootType, image) {
     );
 }
 
-/** Returns the path of the artifact. */
+/**
+ * Returns the path of the artifact.
+ * @param {string} directory
+ * @param {Architecture} arch
+ */
 function writeArtifact(directory, arch) {
   const [slot, artifact] = [
     join(directory, `root_${NUMBER}`),

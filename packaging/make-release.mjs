@@ -54,7 +54,8 @@ for (const script of ["make-npm.mjs", "make-sbom.mjs", "make-deb.mjs"]) make(scr
 
 cpSync(join(import.meta.dirname, "Containerfile"), join(release, "Containerfile"));
 
-const signing = process.env.TRIVET_ARTIFACT_KEY ? ["--key", process.env.TRIVET_ARTIFACT_KEY] : [];
+const artifactKey = process.env["TRIVET_ARTIFACT_KEY"];
+const signing = artifactKey ? ["--key", artifactKey] : [];
 trivet(
   "update",
   "create",
@@ -73,6 +74,10 @@ for (const name of readdirSync(release).sort()) {
   printSize(join(flags.to, name));
 }
 
+/**
+ * @param {string} script
+ * @param {...string} args
+ */
 function make(script, ...args) {
   run(process.execPath, join(import.meta.dirname, script), ...args, "--to", release);
 }

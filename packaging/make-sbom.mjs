@@ -6,6 +6,12 @@ import { parseArgs } from "node:util";
 import sqlite from "node-sqlite3-wasm";
 import { MANIFEST, PROJECT, run, TO, VERSION } from "./package.mjs";
 
+/**
+ * @typedef {{ "bom-ref": string, name: string, version: string }} Component
+ * @typedef {{ ref: string, dependsOn: string[] }} Dependency
+ * @typedef {{ metadata: { component: Component }, components: Component[], dependencies: Dependency[] }} Sbom
+ */
+
 const { values: flags } = parseArgs({ options: { to: TO } });
 const options = [
   "--sbom-format=cyclonedx",
@@ -13,6 +19,7 @@ const options = [
   "--package-lock-only",
   "--include=dev",
 ];
+/** @type {Sbom} */
 const sbom = JSON.parse(run("npm", "sbom", "--prefix", PROJECT, ...options));
 // npm names the project after its folder.
 Object.assign(sbom.metadata.component, { name: MANIFEST.name, description: MANIFEST.description });
@@ -24,7 +31,9 @@ const kept = new Set([sbom.metadata.component, ...sbom.components].map((each) =>
 sbom.dependencies = sbom.dependencies
   .filter(({ ref }) => kept.has(ref))
   .map(({ ref, dependsOn }) => ({ ref, dependsOn: dependsOn.filter((each) => kept.has(each)) }));
-sbom.components.find(({ name }) => name === "node-sqlite3-wasm").components = [describeSqlite()];
+sbom.components = sbom.components.map((each) =>
+  each.name === "node-sqlite3-wasm" ? { ...each, components: [describeSqlite()] } : each,
+);
 
 const file = join(flags.to, `trivet-${VERSION}.cdx.json`);
 writeFileSync(file, `${JSON.stringify(sbom, null, 2)}\n`);
@@ -33,7 +42,7 @@ process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
 /** SQLite is compiled into the wasm file, where npm does not see it. */
 function describeSqlite() {
   const database = new sqlite.Database();
-  const { version } = database.get("SELECT sqlite_version() AS version");
+  const version = database.get("SELECT sqlite_version() AS version")?.["version"];
   database.close();
   return {
     type: "library",

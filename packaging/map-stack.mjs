@@ -10,6 +10,12 @@ import { text } from "node:stream/consumers";
 
 const [directory = join(import.meta.dirname, "../dist")] = process.argv.slice(2);
 
+/**
+ * @param {string} position
+ * @param {string} script
+ * @param {string} line
+ * @param {string} column
+ */
 function toSource(position, script, line, column) {
   const path = join(directory, `${script}.map`);
   if (!existsSync(path)) return position;
@@ -17,7 +23,7 @@ function toSource(position, script, line, column) {
     Number(line),
     Number(column),
   );
-  return origin.fileName ? `${origin.fileName.replace("../", "")}:${origin.lineNumber}` : position;
+  return "fileName" in origin ? `${origin.fileName.replace("../", "")}:${origin.lineNumber}` : position;
 }
 
 process.stdout.write((await text(process.stdin)).replace(/file:\S*\/([\w-]+\.mjs):(\d+):(\d+)/g, toSource));

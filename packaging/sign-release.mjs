@@ -8,7 +8,10 @@ import { fail, fillIn, VERSION } from "./package.mjs";
 /** OpenSSL's name for P-256. */
 const CURVE = "prime256v1";
 
-/** Creates a release key at `path`, unless that file exists. Returns `path`. */
+/**
+ * Creates a release key at `path`, unless that file exists. Returns `path`.
+ * @param {string} path
+ */
 export function ensureKey(path) {
   if (existsSync(path)) return path;
   const { privateKey } = generateKeyPairSync("ec", { namedCurve: CURVE });
@@ -19,13 +22,16 @@ export function ensureKey(path) {
   return path;
 }
 
-/** Returns the private key in a PEM file. Ends this process if the file has no release key. */
+/**
+ * Returns the private key in a PEM file. Ends this process if the file has no release key.
+ * @param {string} path
+ */
 export function readKey(path) {
   try {
     const key = createPrivateKey(readFileSync(path));
-    if (key.asymmetricKeyDetails.namedCurve === CURVE) return key;
+    if (key.asymmetricKeyDetails?.namedCurve === CURVE) return key;
   } catch (error) {
-    if (error.syscall !== undefined) fail(`Cannot read the release key: ${error.message}`);
+    if (error instanceof Error && "syscall" in error) fail(`Cannot read the release key: ${error.message}`);
   }
   return fail(`${path} is not a release key, which is an unencrypted P-256 private key in PEM format.`);
 }
@@ -33,9 +39,12 @@ export function readKey(path) {
 /**
  * Completes the release in `directory`: adds the public half of `key`, install.sh, the checksums of all files, and their signature.
  * `url` is where install.sh looks for the files by default, and may be empty.
+ * @param {string} directory
+ * @param {import("node:crypto").KeyObject} key
+ * @param {string} url
  */
 export function signRelease(directory, key, url) {
-  const publicKey = createPublicKey(key).export({ type: "spki", format: "pem" });
+  const publicKey = createPublicKey(key).export({ type: "spki", format: "pem" }).toString();
   writeFileSync(join(directory, "release.key.pem"), publicKey);
   const script = fillIn(join(import.meta.dirname, "install.sh"), {
     VERSION,
@@ -48,8 +57,12 @@ export function signRelease(directory, key, url) {
   writeFileSync(join(directory, "SHA256SUMS.sig"), sign("sha256", Buffer.from(checksums), key));
 }
 
-/** In the format that `sha256sum --check` reads. */
+/**
+ * In the format that `sha256sum --check` reads.
+ * @param {string} directory
+ */
 function listChecksums(directory) {
+  /** @param {string} name */
   const lineOf = (name) =>
     `${createHash("sha256")
       .update(readFileSync(join(directory, name)))

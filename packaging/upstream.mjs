@@ -18,20 +18,28 @@ import {
 
 const DOWNLOAD_MS = 3_600_000;
 
-/** Parses the flags `--arch ARCH`..., `--sources FILE` (default `configs/NAME.json`), `--cache DIR` and `--to DIR`. */
+/**
+ * Parses the flags `--arch ARCH`..., `--sources FILE` (default `configs/NAME.json`), `--cache DIR` and `--to DIR`.
+ * @param {string} name
+ */
 export function parseFlags(name) {
-  const options = {
-    arch: { type: "string", multiple: true, default: ARCHITECTURES },
-    sources: { type: "string", default: join(PROJECT, `configs/${name}.json`) },
-    cache: { type: "string", default: join(PROJECT, "node_modules/.cache", name) },
-    to: TO,
-  };
-  const { values } = parseArgs({ options });
+  const { values } = parseArgs({
+    options: {
+      arch: { type: "string", multiple: true, default: ARCHITECTURES },
+      sources: { type: "string", default: join(PROJECT, `configs/${name}.json`) },
+      cache: { type: "string", default: join(PROJECT, "node_modules/.cache", name) },
+      to: TO,
+    },
+  });
   checkArchitectures(values.arch);
   return values;
 }
 
-/** Unpacks the verified archives of `sources` into one directory, and resolves with its path. `arch` is spelled as upstream does. */
+/**
+ * Unpacks the verified archives of `sources` into one directory, and resolves with its path. `arch` is spelled as upstream does.
+ * @param {string} arch
+ * @param {{ sources: string, cache: string }} options
+ */
 export async function unpackUpstream(arch, { sources, cache }) {
   const unpacked = scratchDirectory();
   const lockFile = sources.replace(/(\.json)?$/, ".lock.json");
@@ -51,7 +59,12 @@ export async function unpackUpstream(arch, { sources, cache }) {
   return unpacked;
 }
 
-/** Resolves with the path of the verified archive. `list` is the URL at which upstream publishes its checksum. */
+/**
+ * Resolves with the path of the verified archive. `list` is the URL at which upstream publishes its checksum.
+ * @param {{ url: string, list: string, algorithm: string }} options
+ * @param {string} directory
+ * @param {string} lockFile
+ */
 async function download({ url, list, algorithm }, directory, lockFile) {
   const path = join(directory, basename(url));
   const key = `${basename(directory)}/${basename(url)}`;
@@ -63,7 +76,7 @@ async function download({ url, list, algorithm }, directory, lockFile) {
     return hash.digest("hex") === wanted;
   };
   if (!existsSync(path) || !(await isIntact())) {
-    await writeFile(path, (await get(url)).body).catch((error) =>
+    await writeFile(path, (await get(url)).body ?? "").catch((error) =>
       fail(`Cannot download ${url}: ${error.message}`),
     );
     const origin = key in lock ? `in ${lockFile}` : "that upstream has published";
@@ -73,17 +86,22 @@ async function download({ url, list, algorithm }, directory, lockFile) {
   return path;
 }
 
-/** Kubernetes publishes only the digits. The others publish lines of a checksum and a file name. */
+/**
+ * Kubernetes publishes only the digits. The others publish lines of a checksum and a file name.
+ * @param {string} text
+ * @param {string} name
+ */
 function findChecksum(text, name) {
   const lines = text.split("\n").map((line) => line.trim().split(/\s+/));
-  return (lines.find(([, file]) => file === name) ?? lines[0])[0];
+  return (lines.find(([, file]) => file === name) ?? lines[0])?.[0];
 }
 
+/** @param {string} url */
 async function get(url) {
   // The build blocks between two downloads, so it would not notice that the server has closed an idle connection.
   const options = { headers: { connection: "close" }, signal: AbortSignal.timeout(DOWNLOAD_MS) };
-  const response = await fetch(url, options).catch((error) => ({
-    status: (error.cause ?? error).message,
-  }));
+  const response = await fetch(url, options).catch((error) =>
+    fail(`Cannot download ${url}: ${(error.cause ?? error).message}`),
+  );
   return response.ok ? response : fail(`Cannot download ${url}: ${response.status}`);
 }
