@@ -90,7 +90,7 @@ t.test("every client agrees on the severity of every kind of problem", async (t)
       const [check, doctor, fleet, metrics] = await Promise.all([
         runTrivet(["status", "--check", "--api", url]),
         runTrivet(["doctor", "--json", ...box]),
-        desk.run("status", "0001"),
+        desk.run("fleet", "status", "0001"),
         fetch(`${url}/metrics`).then((response) => response.text()),
         page.goto(url),
       ]);
