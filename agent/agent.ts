@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import type { AgentContext, AgentOptions } from "./core/startup/agent-context.ts";
 import { AuditTrail } from "./core/startup/audit-trail.ts";
-import { measureBox, openData, openMembership, openNetwork } from "./core/startup/core.ts";
+import { measureBox, openCluster, openData, openNetwork } from "./core/startup/core.ts";
 import { ServiceReport } from "./core/startup/service-report.ts";
 import { Services } from "./core/status/service.ts";
 import { Scope } from "./platform/async/scope.ts";
@@ -17,11 +17,10 @@ async function openParts(agent: AgentContext, audit: AuditTrail) {
   await agent.live.open(own.directory);
   const network = await openNetwork(agent, own);
   const box = await measureBox(agent, own, network);
-  const membership = openMembership(agent, own, network, box);
-  audit.start(agent.scope.child(), membership.stream);
-  const node = { ...agent, ...own, ...network, ...box, membership };
-  await startServices(node);
-  return node;
+  const cluster = openCluster(agent, own, network, box);
+  audit.start(agent.scope.child(), cluster.datastore.stream);
+  await startServices({ agent, own, network, box, cluster });
+  return { data: own.data, bus: network.bus, membership: cluster.membership };
 }
 
 /**

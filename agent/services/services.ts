@@ -6,19 +6,18 @@ import { Observer } from "../core/api/observer.ts";
 import { type ApiServer, startApiServer } from "../core/api/start-api-server.ts";
 import { isLoopbackHost } from "../core/config/setting-kind.ts";
 import type { KubernetesMode, Settings } from "../core/config/settings.ts";
-import type { ObjectsService } from "../core/datastore/objects-service.ts";
-import type { StreamService } from "../core/datastore/stream-service.ts";
-import type { Membership } from "../core/membership/lifecycle/membership.ts";
+import { ClusterNodes } from "../core/membership/controller/cluster-nodes.ts";
 import { reserveBytes } from "../core/replica/disk-state.ts";
 import { AccessTokens } from "../core/security/access-tokens.ts";
 import type { AgentContext } from "../core/startup/agent-context.ts";
-import type { MeasuredBox, Network, OwnData } from "../core/startup/core.ts";
+import type { Cluster, MeasuredBox, Network, OwnData } from "../core/startup/core.ts";
 import type { AgentStatus } from "../core/status/agent-status.ts";
 import { Journal } from "../core/status/journal.ts";
 import { findLags, handleLagRequests, nodeSummaries } from "../core/status/node-summaries.ts";
 import type { Service } from "../core/status/service.ts";
 import type { NodeCertificate } from "../core/tls/node-certificate.ts";
 import type { CertificatePair } from "../core/tls/sign-certificate.ts";
+import { type Context, childContext } from "../platform/async/context.ts";
 import { sizeOnDisk } from "../platform/files/directory.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
@@ -30,7 +29,6 @@ import type { DeviceBroker } from "./devices/device-broker.ts";
 import { Sweeper } from "./devices/sweeper.ts";
 import type { Failover } from "./failover/failover.ts";
 import { FleetService } from "./fleet/site/fleet-service.ts";
-import type { FleetSiteOptions } from "./fleet/site/fleet-site.ts";
 import { ETCD_SOCKET, findKubernetesMode } from "./kubernetes/installation.ts";
 import type { KubernetesBox } from "./kubernetes/node/kubernetes-box.ts";
 import { Maintenance } from "./maintenance.ts";
@@ -45,17 +43,19 @@ const KUBERNETES_PROGRESS_MS = 60_000;
 
 const SETTING_POLL_MS = 10_000;
 
-interface CoreParts extends AgentContext, OwnData, Network, MeasuredBox {
-  readonly membership: Membership;
+interface Core {
+  readonly agent: AgentContext;
+  readonly own: OwnData;
+  readonly network: Network;
+  readonly box: MeasuredBox;
+  readonly cluster: Cluster;
 }
 
-/** Everything that a service may need. A service's own options type declares only the fields it uses. Each service gets its own scope. */
-interface ServiceContext extends CoreParts {
+/** The core, and what several services share. Only the functions of this file see it, and they name what they give to each service. */
+interface Node extends Core {
   readonly nodeId: string;
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
-  readonly objects: ObjectsService;
-  readonly stream: StreamService;
   readonly access: AccessTokens;
   readonly scratch: ScratchDirectory;
   readonly kubernetesMode: KubernetesMode;
@@ -65,57 +65,68 @@ interface ServiceContext extends CoreParts {
  * Starts the services in order. They are closed in the opposite order. A service that this box does not use is null, and its code is not
  * loaded. Each service's name is its key in the node's presence and in `/status`.
  */
-export async function startServices(core: CoreParts): Promise<void> {
-  const node = await contextFor(core);
+export async function startServices(core: Core): Promise<void> {
+  const node = await openShared(core);
+  const { settings, live, services, scope, logger } = core.agent;
   const add = async <Started extends Service | null>(
     name: string,
-    start: (context: ServiceContext) => Started | Promise<Started>,
+    start: (context: Context) => Started | Promise<Started>,
   ): Promise<Started> => {
-    const service = await start({ ...node, scope: node.scope.child() });
-    if (service !== null) node.services.add(name, service);
+    const service = await start(childContext(core.agent));
+    if (service !== null) services.add(name, service);
     return service;
   };
-  const updates = await add("update", installUpdates);
+  // Earlier services use these later ones. They get a function, which returns null until the later service has started.
+  const later: Later = { api: () => api, kubernetes: () => kubernetes, backups: () => backups };
+  let api: ApiServer | null = null;
+  let kubernetes: KubernetesBox | null = null;
   const backups: (ScheduledBackups | null)[] = [];
-  const backupMs = (): number => Math.max(0, ...backups.map((each) => each?.newestMs ?? 0));
-  let acceptTunnel: ApiServer["acceptTunnel"] = (socket) => socket.destroy();
-  const fleet = await add("fleet", (context) =>
-    followFleet(context, updates, { backupMs, serveApi: (...tunnel) => acceptTunnel(...tunnel) }),
-  );
-  const api = await add("api", serveApi);
-  acceptTunnel = api.acceptTunnel;
-  await add("maintenance", (context) => new Maintenance(context));
-  await add("etcd", serveEtcd);
-  const failover = await add("failover", runFailover);
-  const broker = await add(DEVICES, (context) => serveDevices(context, fleet));
-  await add("sweeper", (context) => new Sweeper({ ...context, broker }));
+
+  const updates = await add("update", (context) => installUpdates(context, node, later));
+  const fleet = await add("fleet", (context) => followFleet(context, node, updates, later));
+  api = await add("api", (context) => serveApi(context, node));
+  const { openNetwork: serveSql } = api;
+  await add("maintenance", (context) => serveMaintenance(context, node));
+  await add("etcd", (context) => serveEtcd(context, node));
+  const failover = await add("failover", (context) => runFailover(context, node, later));
+  const broker = await add(DEVICES, (context) => serveDevices(context, node, fleet));
+  await add("sweeper", (context) => sweepSessions(context, node, broker));
   // Kubernetes reserves the ports that the agent listens on by now, so every service with a listener belongs above this line.
-  updates.kubernetes = await add("kubernetes", (context) => runKubernetes(context, api, failover, updates));
-  await add("kubernetes cleanup", retireKubernetes);
-  backups.push(await add("backups", makeBackups));
-  await add("stream", (context) => new ClusterStream(context));
+  kubernetes = await add("kubernetes", (context) =>
+    runKubernetes(context, node, { serveSql, failover, updates }),
+  );
+  await add("kubernetes cleanup", (context) => retireKubernetes(context, node));
+  backups.push(await add("backups", (context) => makeBackups(context, node)));
+  const { objects, stream } = core.cluster.datastore;
+  await add("stream", (context) => new ClusterStream({ ...context, settings, stream, status: node.status }));
   // The fleet may set `backup-to` at any time, so poll the setting and start the offsite backups once it appears.
-  const awaitingSetting = node.scope.child();
+  const awaitingSetting = scope.child();
   awaitingSetting.every(SETTING_POLL_MS, async () => {
-    if (node.settings.backupTo === null) return;
-    backups.push(await add("offsite backups", (context) => uploadBackups(context, fleet)));
+    if (settings.backupTo === null) return;
+    backups.push(await add("offsite backups", (context) => uploadBackups(context, node, fleet)));
     void awaitingSetting.close();
   });
-  node.services.add("time zone", new ClusterTimeZone(node));
+  services.add("time zone", new ClusterTimeZone({ objects, live, logger }));
 }
 
-async function contextFor(core: CoreParts): Promise<ServiceContext> {
-  const { settings, data, membership } = core;
+interface Later {
+  readonly api: () => ApiServer | null;
+  readonly kubernetes: () => KubernetesBox | null;
+  readonly backups: () => readonly (ScheduledBackups | null)[];
+}
+
+async function openShared(core: Core): Promise<Node> {
+  const { settings, manager } = core.agent;
+  const { data, directory } = core.own;
+  const { membership, datastore } = core.cluster;
   const clusterId = (): string | null => data.clusterId;
   return {
     ...core,
     nodeId: data.identity.nodeId,
     clusterId,
-    access: new AccessTokens({ ...core, scope: core.scope.child(), objects: membership.objects, clusterId }),
+    access: new AccessTokens({ ...childContext(core.agent), objects: datastore.objects, clusterId }),
     status: () => membership.status(),
-    objects: membership.objects,
-    stream: membership.stream,
-    kubernetesMode: await findKubernetesMode(core),
+    kubernetesMode: await findKubernetesMode({ settings, manager, directory }),
     scratch: await ScratchDirectory.open(
       join(data.path, "scratch"),
       reserveBytes(settings.diskWatermarkBytes),
@@ -123,22 +134,53 @@ async function contextFor(core: CoreParts): Promise<ServiceContext> {
   };
 }
 
-function installUpdates(node: ServiceContext): UpdateService {
-  const { data, membership } = node;
-  return new UpdateService({ ...node, dataPath: data.path, database: membership.database });
+function installUpdates(context: Context, node: Node, { kubernetes }: Later): UpdateService {
+  const { nodeId, clusterId, status, access } = node;
+  const { settings, live, manager, services, restart } = node.agent;
+  const { objects, database } = node.cluster.datastore;
+  return new UpdateService({
+    ...context,
+    nodeId,
+    clusterId,
+    status,
+    access,
+    settings,
+    live,
+    manager,
+    services,
+    restart,
+    objects,
+    database,
+    dataPath: node.own.data.path,
+    bus: node.network.bus,
+    scoreCard: node.box.scoreCard,
+    kubernetes,
+  });
 }
 
-function followFleet(
-  node: ServiceContext,
-  updates: UpdateService,
-  { backupMs, serveApi }: Pick<FleetSiteOptions, "backupMs" | "serveApi">,
-): FleetService {
-  const { settings, live, manager, access, membership, keys } = node;
+function followFleet(context: Context, node: Node, updates: UpdateService, later: Later): FleetService {
+  const { nodeId, clusterId, access } = node;
+  const { settings, live, manager } = node.agent;
+  const { directory, keys } = node.own;
+  const { membership, datastore, memberNames } = node.cluster;
   return new FleetService({
-    ...node,
-    serveApi,
+    ...context,
+    nodeId,
+    clusterId,
+    directory,
+    membership,
+    clusterNodes: new ClusterNodes(datastore.objects),
+    bus: node.network.bus,
+    objects: datastore.objects,
+    stream: datastore.stream,
+    serveApi: (socket, operator) => {
+      const api = later.api();
+      if (api === null) socket.destroy();
+      else api.acceptTunnel(socket, operator);
+    },
     connectKubernetes: async ({ who, role }) => {
-      if (updates.kubernetes !== null) return updates.kubernetes.connectAs(who, role);
+      const kubernetes = later.kubernetes();
+      if (kubernetes !== null) return kubernetes.connectAs(who, role);
       throw new TrivetError(
         "kubernetes-api",
         `${settings.name} does not run Kubernetes. Try another box with --node.`,
@@ -147,7 +189,7 @@ function followFleet(
     remoteAccess: settings.remoteAccess,
     tunnelBytesPerS: () => settings.tunnelBytesPerS,
     clusterKeyId: () => keys.idInUse,
-    backupMs,
+    backupMs: () => Math.max(0, ...later.backups().map((each) => each?.newestMs ?? 0)),
     nodeName: settings.name,
     updates,
     apply: async (wanted) => {
@@ -159,26 +201,35 @@ function followFleet(
     appDirectory: settings.appDirectory,
     siteFile: settings.siteFile,
     keepaliveS: () => settings.fleetKeepaliveS,
-    names: () => membership.names,
+    names: memberNames,
   });
 }
 
-async function serveApi(node: ServiceContext): Promise<ApiServer & Service> {
-  const { settings, live, certificate, membership } = node;
-  const observer = observeNode(node);
+async function serveApi(context: Context, node: Node): Promise<ApiServer & Service> {
+  const { status, access, scratch } = node;
+  const { settings, live, services } = node.agent;
+  const { certificate } = node.network;
+  const { membership, datastore } = node.cluster;
+  const observer = observeNode(context, node);
   const api = await startApiServer({
-    ...node,
+    ...context,
     listen: settings.http,
     socketPath: settings.socket,
     network: settings.https && { listen: settings.https, certificate: apiCertificate(settings, certificate) },
-    observer,
     loopbackRole: settings.httpTokens === "on" ? "anyone" : settings.httpAdmin === "on" ? "local" : "writer",
     origins: settings.httpOrigins,
-    identity: node.data.identity.privateKey,
+    access,
+    identity: node.own.data.identity.privateKey,
     isEtcdOpen: settings.etcd !== null && isLoopbackHost(settings.etcd.host),
-    sql: observer.timed(membership.sql),
-    database: membership.database,
+    sql: observer.timed(datastore.sql),
+    objects: datastore.objects,
+    stream: datastore.stream,
+    database: datastore.database,
+    scratch,
     control: membership,
+    services,
+    observer,
+    status,
     fullStatus: () => membership.fullStatus(),
     score: () => membership.score(),
     limits: settings,
@@ -187,8 +238,25 @@ async function serveApi(node: ServiceContext): Promise<ApiServer & Service> {
   return { ...api, urls: { api: api.url, https: api.networkUrl } };
 }
 
-async function serveEtcd(node: ServiceContext): Promise<Service | null> {
-  const { settings, certificate, membership, logger } = node;
+function serveMaintenance({ scope }: Context, { nodeId, agent, own, network }: Node): Maintenance {
+  const { settings, logLines, manager, restart } = agent;
+  return new Maintenance({
+    scope,
+    nodeId,
+    settings,
+    logLines,
+    manager,
+    restart,
+    data: own.data,
+    bus: network.bus,
+  });
+}
+
+async function serveEtcd(context: Context, node: Node): Promise<Service | null> {
+  const { status, scratch } = node;
+  const { settings } = node.agent;
+  const { certificate } = node.network;
+  const { kv, database } = node.cluster.datastore;
   const { etcd: listen } = settings;
   const isDatastore = node.kubernetesMode === "on" && settings.kubernetesDatastore.length === 0;
   const socketPath = settings.etcdSocket ?? (isDatastore ? ETCD_SOCKET : null);
@@ -199,86 +267,148 @@ async function serveEtcd(node: ServiceContext): Promise<Service | null> {
     certificate: apiCertificate({ ...settings, httpsCert: null, httpsKey: null }, certificate),
   };
   const server = await startEtcdServer({
-    ...node,
+    ...context,
     listen,
     socketPath,
     tls,
-    kv: membership.kv,
-    database: membership.database,
+    kv,
+    database,
+    status,
+    scratch,
     ...(isDatastore && { progressMs: KUBERNETES_PROGRESS_MS }),
   });
-  logger.log("info", "Serving the etcd API.", { url: server.urls.etcd, socket: socketPath });
+  context.logger.log("info", "Serving the etcd API.", { url: server.urls.etcd, socket: socketPath });
   return server;
 }
 
-async function serveDevices(node: ServiceContext, fleet: FleetService): Promise<DeviceBroker | null> {
-  const { settings, certificate } = node;
+async function serveDevices(context: Context, node: Node, fleet: FleetService): Promise<DeviceBroker | null> {
+  const { nodeId, clusterId, access } = node;
+  const { settings } = node.agent;
+  const { bus, certificate } = node.network;
   if (settings.deviceMqtt === null) return null;
   const { DeviceBroker } = await import("./devices/device-broker.ts");
   return DeviceBroker.start({
-    ...node,
+    ...context,
+    nodeId,
+    clusterId,
+    access,
+    settings,
+    bus,
+    stream: node.cluster.datastore.stream,
     listen: settings.deviceMqtt,
     certificate: apiCertificate(settings, certificate),
     sentTopics: () => fleet.sentTopics,
   });
 }
 
-async function runFailover(node: ServiceContext): Promise<Failover | null> {
-  const { settings, kubernetesMode: mode } = node;
-  if (settings.siteAddress === null && (mode === "off" || mode === "absent")) return null;
+function sweepSessions(context: Context, node: Node, broker: DeviceBroker | null): Sweeper {
+  const { clusterId, access, network, cluster } = node;
+  return new Sweeper({
+    ...context,
+    clusterId,
+    access,
+    broker,
+    bus: network.bus,
+    stream: cluster.datastore.stream,
+  });
+}
+
+async function runFailover(context: Context, node: Node, { kubernetes }: Later): Promise<Failover | null> {
+  const { nodeId, clusterId, status, kubernetesMode } = node;
+  const { settings } = node.agent;
+  if (settings.siteAddress === null && (kubernetesMode === "off" || kubernetesMode === "absent")) return null;
   const { Failover } = await import("./failover/failover.ts");
-  return new Failover(node);
+  return new Failover({
+    ...context,
+    nodeId,
+    clusterId,
+    status,
+    settings,
+    kubernetesMode,
+    kubernetes,
+    objects: node.cluster.datastore.objects,
+    bus: node.network.bus,
+  });
 }
 
 async function runKubernetes(
-  node: ServiceContext,
-  api: ApiServer,
-  failover: Failover | null,
-  updates: UpdateService,
+  context: Context,
+  node: Node,
+  {
+    serveSql,
+    failover,
+    updates,
+  }: { serveSql: ApiServer["openNetwork"]; failover: Failover | null; updates: UpdateService },
 ): Promise<KubernetesBox | null> {
   if (node.kubernetesMode !== "on" || failover === null) return null;
+  const { nodeId, clusterId, status } = node;
+  const { data, directory, keys } = node.own;
+  const { bus, discovery } = node.network;
   const { KubernetesBox } = await import("./kubernetes/node/kubernetes-box.ts");
-  const box = await KubernetesBox.start({
-    ...node,
-    identity: node.data.identity,
+  return KubernetesBox.start({
+    ...context,
+    nodeId,
+    clusterId,
+    status,
+    settings: node.agent.settings,
+    identity: data.identity,
+    directory,
+    keys,
+    bus,
+    objects: node.cluster.datastore.objects,
     failover,
     isCordoned: () => updates.isCordoned,
-    serveSql: api.openNetwork,
-    announceName: (name) => node.discovery.announceName(name),
+    serveSql,
+    announceName: (name) => discovery.announceName(name),
   });
-  failover.attach(box);
-  return box;
 }
 
-async function retireKubernetes(node: ServiceContext): Promise<null> {
-  if (node.manager === null || (node.kubernetesMode !== "off" && node.kubernetesMode !== "vote")) return null;
+async function retireKubernetes(
+  context: Context,
+  { nodeId, kubernetesMode, agent, cluster }: Node,
+): Promise<null> {
+  if (agent.manager === null || (kubernetesMode !== "off" && kubernetesMode !== "vote")) return null;
   const { retireBox } = await import("./kubernetes/node/retire-box.ts");
-  node.scope.spawn(retireBox(node));
+  context.scope.spawn(retireBox({ ...context, nodeId, objects: cluster.datastore.objects }));
   return null;
 }
 
-async function makeBackups(node: ServiceContext): Promise<ScheduledBackups | null> {
-  const { settings, membership } = node;
+async function makeBackups(context: Context, node: Node): Promise<ScheduledBackups | null> {
+  const { settings } = node.agent;
+  const { database } = node.cluster.datastore;
   const { backupDirectory: directory, cluster, name } = settings;
   if (directory === null) return null;
   const { DirectoryTarget } = await import("./backup/directory-target.ts");
-  const prefix = `${cluster}-${name}`;
-  const target = new DirectoryTarget({ ...node, database: membership.database, directory, prefix });
-  return new ScheduledBackups({ ...node, target });
+  const target = new DirectoryTarget({
+    ...context,
+    settings,
+    database,
+    directory,
+    prefix: `${cluster}-${name}`,
+  });
+  return new ScheduledBackups({ ...context, settings, target });
 }
 
-async function uploadBackups(node: ServiceContext, fleet: FleetService): Promise<ScheduledBackups> {
+async function uploadBackups(context: Context, node: Node, fleet: FleetService): Promise<ScheduledBackups> {
+  const { status, scratch } = node;
+  const { settings } = node.agent;
+  const { database, objects } = node.cluster.datastore;
   const { BucketTarget } = await import("./backup/bucket-target.ts");
-  const target = new BucketTarget({ ...node, database: node.membership.database, proxy: () => fleet.proxy });
-  return new ScheduledBackups({ ...node, target });
+  const proxy = () => fleet.proxy;
+  const target = new BucketTarget({ ...context, settings, database, objects, scratch, status, proxy });
+  return new ScheduledBackups({ ...context, settings, target });
 }
 
 /** The entries of the data directory that grow. */
 const FILES = ["app.db", "app.db-wal", "state.db", "state.db-wal", "raft"] as const;
 
 /** Collects the data for `/metrics` and the dashboard. */
-function observeNode(node: ServiceContext): Observer {
-  const { membership, scoreCard, data, bus, diskWatch, services, scope, clock, status } = node;
+function observeNode({ scope, clock }: Context, node: Node): Observer {
+  const { status } = node;
+  const { services } = node.agent;
+  const { bus } = node.network;
+  const { scoreCard, diskWatch } = node.box;
+  const { membership, memberNames } = node.cluster;
   const journal = new Journal(clock);
   services.add("journal", journal);
   handleLagRequests(bus, status);
@@ -288,7 +418,7 @@ function observeNode(node: ServiceContext): Observer {
     score: () => membership.score(),
     nodes: async () => {
       const lags = await findLags(bus, status());
-      const recorded = membership.names.size > 0 ? new Set(membership.names.keys()) : null;
+      const recorded = memberNames().size > 0 ? new Set(memberNames().keys()) : null;
       return nodeSummaries(status(), bus.peers(), scoreCard.note, lags, recorded);
     },
     journal,
@@ -296,7 +426,7 @@ function observeNode(node: ServiceContext): Observer {
     disk: async () => {
       const freeBytes = await diskWatch.poll();
       // `poll` times out with null if the disk hangs. `sizesIn` has no timeout, so skip it in that case.
-      return { freeBytes, files: freeBytes === null ? {} : await sizesIn(data.path) };
+      return { freeBytes, files: freeBytes === null ? {} : await sizesIn(node.own.data.path) };
     },
     services,
     // Read the page for each request instead of keeping it in memory, since most agents never serve it.

@@ -1,6 +1,7 @@
 import { realpath } from "node:fs/promises";
 import { networkInterfaces } from "node:os";
 import { join } from "node:path";
+import { childContext } from "../../platform/async/context.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
@@ -10,6 +11,9 @@ import { Bus } from "../bus/bus.ts";
 import { keepaliveSFor, limitsForElections, limitsForHeartbeats } from "../bus/bus-limits.ts";
 import { RemoteError } from "../bus/requests/request-client.ts";
 import { isLoopbackHost, plainName } from "../config/setting-kind.ts";
+import { clusterDatabase } from "../datastore/services/cluster-database.ts";
+import { createServices, type DataServices } from "../datastore/services/services.ts";
+import type { DatabaseService } from "../datastore/sql-service.ts";
 import { Discovery } from "../discovery/discovery.ts";
 import { servedNetworks } from "../discovery/served-networks.ts";
 import { isOtherThan } from "../membership/cluster-merge.ts";
@@ -17,6 +21,7 @@ import { watchClusterNodes } from "../membership/controller/cluster-nodes.ts";
 import { maybeFollowToken } from "../membership/controller/end-cluster.ts";
 import { DataDirectory } from "../membership/data/data-directory.ts";
 import { Membership } from "../membership/lifecycle/membership.ts";
+import { announcedResources } from "../membership/presence.ts";
 import { SyncTimes } from "../placement/measure/disk-latency.ts";
 import { systemHardware } from "../placement/measure/hardware.ts";
 import { Meter, type Neighbours } from "../placement/measure/meter.ts";
@@ -39,13 +44,13 @@ export interface OwnData {
 
 /** Opens this node's identity, its databases and the cluster's keys. With a join token, it may wait for another node to send the keys. */
 export async function openData(agent: AgentContext): Promise<OwnData> {
-  const { settings, clusterKey, siteAuthorities, token, scope, clock, random } = agent;
+  const { settings, clusterKey, siteAuthorities, token, scope, clock, random, logger, signal } = agent;
   const data = await DataDirectory.open(settings.data, random, clock);
   scope.defer(() => data.close());
   const syncTimes = new SyncTimes(clock);
-  const storage = new NodeStorage({ ...agent, data, syncTimes });
+  const storage = new NodeStorage({ data, syncTimes, clock, logger });
   scope.defer(() => storage.close());
-  if (token !== null) await maybeFollowToken({ ...agent, token, data, storage });
+  if (token !== null) await maybeFollowToken({ scope, clock, random, logger, token, data, storage });
   await data.bindTo(settings.cluster);
   const { privateKey: identity } = data.identity;
   const directory = await NodeDirectory.open(data.path);
@@ -56,7 +61,9 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   if (!hasToken || (!known.isProvisional && data.hasOtherMembers)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
   const keys = await fetchKeysWithToken({
-    ...agent,
+    clock,
+    logger,
+    signal,
     identity,
     directory,
     tls,
@@ -79,7 +86,7 @@ export interface Network {
 
 /** Starts this node's broker, and connects to the other nodes. */
 export async function openNetwork(agent: AgentContext, { data, directory, keys }: OwnData): Promise<Network> {
-  const { settings, siteAuthorities, nodeNames, scope, clock, random, logger } = agent;
+  const { settings, siteAuthorities, nodeNames, scope } = agent;
   const { cluster, mqtt: listen, peers } = settings;
   const { nodeId, privateKey: identity } = data.identity;
   const lifeMs = 1_000 * settings.certificateLifeS;
@@ -91,6 +98,7 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
     lifeMs,
   });
   const bus = await Bus.open({
+    ...childContext(agent),
     cluster,
     nodeId,
     listen,
@@ -108,25 +116,13 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
       ...limitsForElections(settings.electionTimeoutMsMax),
       keepaliveS: keepaliveSFor(settings.idleHeartbeatMs),
     },
-    scope: scope.child(),
-    clock,
-    random,
-    logger,
   });
   bus.onPeer(({ nodeId, peer }) => {
     const name = plainName.parse(peer.presence?.name);
     if (name !== undefined && nodeNames.size < NODE_NAMES_MAX) nodeNames.set(nodeId, name);
   });
   const { discovery: mode } = settings;
-  const discovery = await Discovery.open({
-    ...agent,
-    mode,
-    directory,
-    nodeId,
-    cluster,
-    bus,
-    scope: scope.child(),
-  });
+  const discovery = await Discovery.open({ ...childContext(agent), mode, directory, nodeId, cluster, bus });
   return { certificate, bus, discovery };
 }
 
@@ -144,21 +140,16 @@ export async function measureBox(
   { data, syncTimes }: OwnData,
   { bus }: Network,
 ): Promise<MeasuredBox> {
-  const { settings, scope, clock } = agent;
+  const { settings, clock, hasCrashed } = agent;
   const watermarkBytes = settings.diskWatermarkBytes;
-  const diskWatch = new DiskWatch({
-    ...agent,
-    scope: scope.child(),
-    space: diskSpaceAt(data.path),
-    watermarkBytes,
-  });
+  const diskWatch = new DiskWatch({ ...childContext(agent), space: diskSpaceAt(data.path), watermarkBytes });
   await diskWatch.start();
   // The data directory of a system service may be a symbolic link. Resolve it, because the kernel lists mounts by their real paths.
   const dataPath = await realpath(data.path);
   const files = systemFilesAt("");
   const meter = new Meter({
-    ...agent,
-    scope: scope.child(),
+    ...childContext(agent),
+    hasCrashed,
     dataPath,
     syncTimes,
     files,
@@ -196,17 +187,24 @@ function neighboursOn(bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">)
   };
 }
 
+export interface Cluster {
+  readonly membership: Membership;
+  readonly datastore: DataServices & { readonly database: DatabaseService };
+  /** The names of the cluster's nodes, by node ID, including those that are offline. Empty until first loaded. */
+  readonly memberNames: () => ReadonlyMap<string, string>;
+}
+
 /** Creates this node's `Membership` without starting it. Once the services run, `Membership.start` resumes, founds or joins a cluster. */
-export function openMembership(
+export function openCluster(
   agent: AgentContext,
   { data, storage, keys }: OwnData,
   { bus, discovery }: Network,
-  box: MeasuredBox,
-): Membership {
-  const { settings, nodeNames, scope, logger } = agent;
+  { diskWatch, scoreCard }: MeasuredBox,
+): Cluster {
+  const { settings, token, services, nodeNames, onFailed, onLeft, clock } = agent;
+  let memberNames: ReadonlyMap<string, string> = new Map();
   const membership = new Membership({
-    ...agent,
-    ...box,
+    ...childContext(agent),
     node: { version: VERSION, name: settings.name, broker: bus.brokerUrl },
     clusterName: settings.cluster,
     expect: settings.bootstrapExpect,
@@ -222,22 +220,34 @@ export function openMembership(
     etcdQuotaBytes: () => settings.etcdQuotaBytes,
     upgradeDelayMs: () => 1_000 * settings.upgradeDelayS,
     brokers: () => (settings.mqtt === null ? [] : reachableUrls(settings.mqtt.host, bus.brokerUrl)),
+    names: () => memberNames,
+    token,
     data,
     storage,
     keys,
     bus,
-    scope: scope.child(),
+    diskWatch,
+    scoreCard,
+    services,
+    onFailed,
+    onLeft,
   });
 
-  const { objects } = membership;
+  const others = () => announcedResources(bus.peers().values(), data.clusterId);
+  const datastore = {
+    ...createServices(membership.datastore, clock),
+    database: clusterDatabase({ datastore: membership.datastore, clock, disk: diskWatch, others }),
+  };
+
+  const { objects } = datastore;
   const clusterId = () => data.clusterId;
   const members = () => membership.status().members;
-  watchClusterNodes({ objects, clusterId, members, scope: scope.child(), logger }, (names) => {
+  watchClusterNodes({ ...childContext(agent), objects, clusterId, members }, (names) => {
     for (const [nodeId, name] of names) if (name !== "") nodeNames.set(nodeId, name);
     discovery.setMembers(new Set(names.keys()));
-    membership.names = names;
+    memberNames = names;
   });
-  return membership;
+  return { membership, datastore, memberNames: () => memberNames };
 }
 
 /** Returns one URL for each local address that the broker listens on. Loopback addresses are included only if there are no others. */

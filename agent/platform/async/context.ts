@@ -13,3 +13,8 @@ export interface Context {
   readonly logger: Logger;
   readonly random: Random;
 }
+
+/** Returns the context for a new part of `owner`. The part gets a child scope, so parts stop in the reverse order of these calls. */
+export function childContext({ scope, clock, logger, random }: Context): Context {
+  return { scope: scope.child(), clock, logger, random };
+}

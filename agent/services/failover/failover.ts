@@ -42,6 +42,8 @@ interface FailoverOptions extends Context {
   readonly nodeId: string;
   readonly settings: Pick<Settings, "name" | "siteAddress" | "electionTimeoutMs">;
   readonly kubernetesMode: KubernetesMode;
+  /** Null if this box does not run Kubernetes, or has not started it yet. */
+  readonly kubernetes: () => LocalKubernetes | null;
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
@@ -91,7 +93,6 @@ export class Failover implements Service {
   readonly #nextRound: Timeout;
   readonly #startMs: number;
   readonly #grace = new ReconnectGrace();
-  #kubernetes: LocalKubernetes | null = null;
   #wake = new AbortController();
   #ownRevision = 0;
   #obstacle: Problem | null = null;
@@ -117,7 +118,7 @@ export class Failover implements Service {
       store,
       fence: this.#fence,
       siteAddress: this.#address,
-      pods: () => this.#kubernetes?.pods ?? null,
+      pods: () => this.#options.kubernetes()?.pods ?? null,
     });
     this.#records = new ObjectMirror({ ...options, kind: RECORD_KIND, limit: BOXES_MAX, read: parseRecord });
     this.#records.onChanged(() => this.#follow());
@@ -127,11 +128,6 @@ export class Failover implements Service {
       this.renewSoon();
       return renewing;
     });
-  }
-
-  /** Called once, on a box that runs Kubernetes. */
-  attach(kubernetes: LocalKubernetes): void {
-    this.#kubernetes = kubernetes;
   }
 
   presence(): FailoverStatus {
@@ -281,7 +277,7 @@ export class Failover implements Service {
   #follow(): void {
     const { nodeId } = this.#options;
     this.takeovers.update(this.#allRecords);
-    this.#kubernetes?.reconcileSoon();
+    this.#options.kubernetes()?.reconcileSoon();
     const revision = this.#allRecords.get(nodeId)?.revision ?? 0;
     if (revision !== this.#ownRevision) this.#wake.abort();
     this.#ownRevision = revision;
@@ -347,7 +343,7 @@ export class Failover implements Service {
     const isLate = replication.length > 0 && replication.every(({ isLate }) => isLate);
     const agent = isSilent ? "silent" : isLate ? "late" : "heard";
     const kubernetes =
-      nodeId === self ? this.#kubernetes?.presence() : this.#peerPresence(nodeId, "kubernetes");
+      nodeId === self ? this.#options.kubernetes()?.presence() : this.#peerPresence(nodeId, "kubernetes");
     return { nodeId, agent, announced: this.#statusOf(nodeId), isReady: kubernetes?.["isReady"] === true };
   }
 

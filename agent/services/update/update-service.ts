@@ -5,29 +5,24 @@ import type { Service } from "../../core/status/service.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import type { Rule } from "../fleet/document/fleet-document.ts";
 import type { SiteFleet } from "../fleet/site/fleet-site.ts";
-import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import type { NodeUpdates, UpdateReport } from "./report.ts";
 import type { Updater, UpdaterOptions } from "./updater.ts";
 
 /** The only object of this kind is the `SiteState`. */
 const OBJECTS = { kind: "update", limit: 1 } as const;
 
-type UpdateServiceOptions = Omit<UpdaterOptions, "kubernetes">;
-
 /**
  * The only update code that every agent loads. It loads `Updater` on demand: when a document names software, when the box has an update
  * channel, when the fleet's settings need a restart, or when the store has a `SiteState`.
  */
 export class UpdateService implements Service {
-  /** Null if this box does not run Kubernetes. */
-  kubernetes: KubernetesBox | null = null;
-  readonly #options: UpdateServiceOptions;
+  readonly #options: UpdaterOptions;
   readonly #records: ObjectMirror<Uint8Array>;
   /** Null if the site has no fleet. While this is undefined, updates wait, because a fleet's documents could override the channel. */
   #fleet: SiteFleet | null | undefined;
   #updater: Updater | null = null;
 
-  constructor(options: UpdateServiceOptions) {
+  constructor(options: UpdaterOptions) {
     this.#options = options;
     this.#records = new ObjectMirror({ ...options, ...OBJECTS, read: ({ body }) => body });
     this.#records.onChanged(() => options.scope.spawn(this.#refresh()));
@@ -75,7 +70,7 @@ export class UpdateService implements Service {
       layers.some((layer) => layer?.software) || settings.updateChannel || (manager && live.pending);
     if (!isNeeded && this.#records.all.size === 0 && this.#updater === null) return;
     const { Updater } = await import("./updater.ts");
-    this.#updater ??= new Updater({ ...this.#options, kubernetes: () => this.kubernetes });
+    this.#updater ??= new Updater(this.#options);
     this.#updater.follow(this.#fleet, this.#records.all?.get("state"));
   }
 }

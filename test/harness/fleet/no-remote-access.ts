@@ -19,6 +19,7 @@ export function withoutRemoteAccess() {
       keyMismatches: () => [],
     },
     directory: new MemoryDirectory(),
+    clusterNodes: { list: async () => [] },
     membership: {} as FleetSiteOptions["membership"],
     remoteAccess: "off",
     clusterKeyId: () => "",

@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import type { Test } from "tap";
 import { LocalDatastore } from "../../../agent/core/datastore/client/local-datastore.ts";
-import { createServices, type Services } from "../../../agent/core/datastore/services/services.ts";
+import { createServices, type DataServices } from "../../../agent/core/datastore/services/services.ts";
 import { DurableLog } from "../../../agent/core/log/durable-log.ts";
 import { foundCluster } from "../../../agent/core/replica/consensus/log-startup.ts";
 import { Replica } from "../../../agent/core/replica/member/replica.ts";
@@ -28,7 +28,7 @@ const feedLimits = { keptBytes: 128 * 1024, page: { limit: 256, bytesMax: 64 * 1
 const HAND_OVER_MS = 5_000;
 const logger = { log: () => undefined };
 
-export interface ServiceNode extends Services {
+export interface ServiceNode extends DataServices {
   readonly nodeId: string;
   /** The directory of the node's databases. */
   readonly directory: string;

@@ -1,5 +1,5 @@
 import { routedDatastore } from "../../../agent/core/datastore/datastore.ts";
-import { createServices, type Services } from "../../../agent/core/datastore/services/services.ts";
+import { createServices, type DataServices } from "../../../agent/core/datastore/services/services.ts";
 import { ClusterPlanner } from "../../../agent/core/membership/controller/cluster-planner.ts";
 import { MembershipCheck } from "../../../agent/core/membership/controller/join.ts";
 import { openOrRepairStorage, type Storage } from "../../../agent/core/membership/data/open-storage.ts";
@@ -95,11 +95,11 @@ export class SimProcess {
     return this.#member?.replica ?? null;
   }
 
-  get #services(): Services | null {
+  get #services(): DataServices | null {
     return this.#member && createServices(this.#member.datastore, this.#clock);
   }
 
-  get objects(): Services["objects"] | null {
+  get objects(): DataServices["objects"] | null {
     return this.#services?.objects ?? null;
   }
 
@@ -108,12 +108,12 @@ export class SimProcess {
     return this.#machine.env.mix.placement.policy && (this.#member?.openCluster ?? null);
   }
 
-  get sql(): Services["sql"] | null {
+  get sql(): DataServices["sql"] | null {
     return this.#services?.sql ?? null;
   }
 
   /** Served locally or by other nodes, as the agent chooses. With `asSpare`, always by other nodes. */
-  services({ asSpare }: { readonly asSpare: boolean }): Services | null {
+  services({ asSpare }: { readonly asSpare: boolean }): DataServices | null {
     const member = this.#member;
     if (member === null || this.#stopped !== null) return null;
     this.#others ??= this.#openOthers();

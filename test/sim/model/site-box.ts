@@ -1,6 +1,8 @@
 import type { Bus } from "../../../agent/core/bus/bus.ts";
 import type { Peer } from "../../../agent/core/bus/mesh/peer-table.ts";
 import type { PresenceBody } from "../../../agent/core/bus/presence.ts";
+import type { ObjectsService } from "../../../agent/core/datastore/objects-service.ts";
+import { clusterObjects } from "../../../agent/core/datastore/services/services.ts";
 import { DurableLog } from "../../../agent/core/log/durable-log.ts";
 import type { DataDirectory } from "../../../agent/core/membership/data/data-directory.ts";
 import { logLost } from "../../../agent/core/membership/data/data-directory-errors.ts";
@@ -244,6 +246,7 @@ class SiteProcess implements MemberStorage {
   readonly #clock: Clock;
   readonly #bus: SiteBus;
   readonly #membership: Membership;
+  readonly #objects: ObjectsService;
   readonly #heard = new Map<string, Peer>();
   #isAlive = true;
   #opened: { readonly log: DurableLog; readonly store: ModelStore } | null = null;
@@ -300,8 +303,10 @@ class SiteProcess implements MemberStorage {
         report: { score: 50, legs: [], mayVote: true, obstacles: [], labels: {} } as never,
       },
       brokers: () => [],
+      names: () => new Map(),
       onLeft: () => undefined,
     });
+    this.#objects = clusterObjects(this.#membership.datastore, clock);
   }
 
   get announced(): PresenceBody | null {
@@ -319,7 +324,7 @@ class SiteProcess implements MemberStorage {
   /** Resolves once a write through this process is acknowledged. Rejects like `ObjectsService.write`. */
   async write(timeoutMs: number): Promise<void> {
     const key = { kind: OBJECT_KIND, namespace: "", name: "sale" };
-    await this.#membership.objects.write([{ kind: "put", key, body: Uint8Array.of(1), revision: null }], {
+    await this.#objects.write([{ kind: "put", key, body: Uint8Array.of(1), revision: null }], {
       timeoutMs,
     });
   }

@@ -64,6 +64,7 @@ for (const { expect, state, listenersMin } of [
       scoreCard: { report: sampleScore(), note: NO_NOTE },
       ...{ data, storage, bus, keys: PROVISIONAL_KEYS, clock, random, logger, onFailed },
       brokers: () => [],
+      names: () => new Map(),
       onLeft: () => t.fail("it was not asked to leave"),
     });
     const started = membership.start();

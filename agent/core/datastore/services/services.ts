@@ -17,7 +17,7 @@ import type { SqlService } from "../sql-service.ts";
 import type { StreamMessage, StreamService } from "../stream-service.ts";
 import { planWrite, type WriteContext } from "./write-plan.ts";
 
-export interface Services {
+export interface DataServices {
   readonly sql: SqlService;
   readonly objects: ObjectsService;
   readonly kv: KvService;
@@ -25,7 +25,7 @@ export interface Services {
 }
 
 /** Creates the adapters that translate client requests into `write`, `read` and `watch` calls on a `Datastore`. */
-export function createServices(datastore: Datastore, clock: Clock): Services {
+export function createServices(datastore: Datastore, clock: Clock): DataServices {
   return {
     sql: clusterSql(datastore, clock),
     objects: clusterObjects(datastore, clock),

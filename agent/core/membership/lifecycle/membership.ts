@@ -1,13 +1,9 @@
 import { Waiters } from "../../../platform/async/waiters.ts";
 import { pause } from "../../../platform/clock.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { routedDatastore, type Servers } from "../../datastore/datastore.ts";
-import type { KvService } from "../../datastore/kv-service.ts";
+import { type Datastore, routedDatastore, type Servers } from "../../datastore/datastore.ts";
 import type { ObjectsService } from "../../datastore/objects-service.ts";
-import { clusterDatabase } from "../../datastore/services/cluster-database.ts";
-import { createServices } from "../../datastore/services/services.ts";
-import type { DatabaseService, SqlService } from "../../datastore/sql-service.ts";
-import type { StreamService } from "../../datastore/stream-service.ts";
+import { clusterObjects } from "../../datastore/services/services.ts";
 import type { ScoreCard } from "../../placement/score-note.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import { stopping } from "../../replica/sql-errors.ts";
@@ -26,7 +22,7 @@ import { type Departure, removeNode, untilReleased, warnOfDeparture } from "../c
 import { takeLead } from "../controller/membership-controller.ts";
 import type { Damage } from "../data/open-storage.ts";
 import { allMembers, findIncarnations } from "../member-sets.ts";
-import { announcedResources, buildPresence } from "../presence.ts";
+import { buildPresence } from "../presence.ts";
 import type { Member } from "./member.ts";
 import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
 import { type History, type Recovered, Recovery, type RecoveryPlan } from "./recovery.ts";
@@ -49,20 +45,19 @@ interface MembershipOptions extends NodeLifecycleOptions {
   readonly scoreCard: Pick<ScoreCard, "report" | "note">;
   /** URLs at which others reach the broker of this node. */
   readonly brokers: () => readonly string[];
+  /** Node names from the cluster's records, by node ID, because an offline node cannot announce its name. Empty until first loaded. */
+  readonly names: () => ReadonlyMap<string, string>;
   /** Called when the node has left its cluster permanently, so the agent can exit. */
   readonly onLeft: () => void;
   /** Services may be added until `start`. */
   readonly services: Services;
 }
 
-/** This node's interface to its cluster: the status, the data services, and the operator's membership commands. */
+/** This node's interface to its cluster: the status, the route to the data, and the operator's membership commands. */
 export class Membership {
-  /** The data services below use the local replica or another node's. Without a cluster, a request waits for one until its deadline. */
-  readonly sql: SqlService;
-  readonly objects: ObjectsService;
-  readonly kv: KvService;
-  readonly stream: StreamService;
-  readonly database: DatabaseService;
+  /** Routes each request to the local replica or to another node's. Without a cluster, a request waits for one until its deadline. */
+  readonly datastore: Datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
+  readonly #objects: ObjectsService;
   readonly #options: MembershipOptions;
   readonly #lifecycle: NodeLifecycle;
   readonly #recovery: Recovery;
@@ -70,26 +65,16 @@ export class Membership {
   /** When each other cluster with the same name was first seen, by cluster ID; see `warnOfOtherClusters`. */
   readonly #otherClustersMs = new Map<string, number | null>();
   readonly keys: KeyManager;
-  /** Node names from the cluster's records, by node ID, because an offline node cannot announce its name. Empty until first loaded. */
-  names: ReadonlyMap<string, string> = new Map();
   #leaving: Promise<Departure> | null = null;
   #isCheckingSuccessor = false;
   #hasLeader = false;
 
   constructor(options: MembershipOptions) {
     this.#options = options;
-    const { scope, clock, diskWatch } = options;
+    const { scope, clock } = options;
     this.#waiters = new Waiters(clock);
     scope.defer(() => this.#waiters.fail(stopping()));
-    const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
-    ({
-      sql: this.sql,
-      objects: this.objects,
-      kv: this.kv,
-      stream: this.stream,
-    } = createServices(datastore, clock));
-    const others = () => announcedResources(options.bus.peers().values(), options.data.clusterId);
-    this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
+    this.#objects = clusterObjects(this.datastore, clock);
     this.#lifecycle = new NodeLifecycle(options, () => {
       this.#waiters.changed();
       this.#announce();
@@ -99,7 +84,7 @@ export class Membership {
     this.keys = new KeyManager({
       ...options,
       cluster,
-      objects: this.objects,
+      objects: this.#objects,
       clusterId: () => data.clusterId,
       onChange: () => this.#announce(),
     });
@@ -146,7 +131,7 @@ export class Membership {
       etcdSize: this.#lifecycle.member?.etcdSize,
       replica: this.#present?.replica.status() ?? null,
       peers: bus.peers(),
-      names: this.names,
+      names: this.#options.names(),
       awayMs: (nodeId) => bus.awayMs(nodeId),
       decision: this.#present?.planner.decision ?? [],
       links: bus.links(),
@@ -188,7 +173,7 @@ export class Membership {
   async remove(node: string, { isStolen }: { readonly isStolen: boolean }): Promise<Departure> {
     const { bus, data, clock } = this.#options;
     if (this.#lifecycle.upMs < DISCOVERY_MS) throw justStarted();
-    const nodes = new ClusterNodes(this.objects);
+    const nodes = new ClusterNodes(this.#objects);
     const silence = async (nodeId: string): Promise<boolean> => {
       if (!(await nodes.silence(nodeId))) return false;
       // Wait until the silenced node appears to be down. Otherwise the planner would recreate its record after the removal.

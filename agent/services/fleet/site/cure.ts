@@ -1,6 +1,6 @@
 import { readFile } from "node:fs/promises";
 import type { Bus } from "../../../core/bus/bus.ts";
-import { ClusterNodes } from "../../../core/membership/controller/cluster-nodes.ts";
+import type { ClusterNodes } from "../../../core/membership/controller/cluster-nodes.ts";
 import type { Membership } from "../../../core/membership/lifecycle/membership.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
@@ -13,7 +13,8 @@ const [RETRY_MS, IDLE_MS, TIMEOUT_MS] = [2_000, 10_000, 5_000];
 export interface CureOptions extends Pick<Context, "scope" | "logger"> {
   readonly nodeId: string;
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
-  readonly membership: Pick<Membership, "status" | "objects" | "remove" | "keys">;
+  readonly membership: Pick<Membership, "status" | "remove" | "keys">;
+  readonly clusterNodes: Pick<ClusterNodes, "list">;
   /** The path of a file from `trivet site create`, or null. It enrols a new site, or replaces the credentials if it has an order. */
   readonly siteFile: string | null;
 }
@@ -109,8 +110,8 @@ export class Cure {
 
   /** Removes the boxes with these names, and starts a rotation of the cluster key. A reachable box stays, since a spare may reuse a name. */
   async #lockOut(names: readonly string[]): Promise<void> {
-    const { nodeId: ownId, bus, membership, logger } = this.#options;
-    const stolen = (await new ClusterNodes(membership.objects).list()).filter(
+    const { nodeId: ownId, bus, membership, clusterNodes, logger } = this.#options;
+    const stolen = (await clusterNodes.list()).filter(
       ({ nodeId, name }) => names.includes(name) && nodeId !== ownId && bus.peers().get(nodeId)?.up !== true,
     );
     for (const name of names.filter((name) => !stolen.some((node) => node.name === name)))
