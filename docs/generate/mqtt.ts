@@ -275,7 +275,7 @@ This is the report of a healthy site with three boxes. The site sends it as one 
 ${EXAMPLE_REPORT}
 \`\`\`
 
-${formatFields(SIGNED_REPORT)}
+${formatFields(SIGNED_REPORT).replaceAll("](#", "](http.md#")}
 
 A later release may add fields, so ignore those that you do not know. On a box, [\`GET /fleet\`](http.md#get-fleet) returns the same report without a signature.
 
