@@ -252,7 +252,10 @@ export const PROBLEM_KINDS = {
   // The stream and devices
   "a-table-is-not-captured": {
     severity: "warning",
-    remedy: "Create the table with a primary key, or correct its name in the setting `capture`.",
+    remedy:
+      "Create the table with a primary key, or stop capturing it: change the setting `capture`, or run `trivet capture TABLE --off`.",
+    deskRemedy:
+      "Create the table with a primary key, or stop capturing it: change the setting `capture`, or run `trivet --site SITE capture TABLE --off`.",
   },
   "the-stream-is-filling-up": {
     severity: "warning",
