@@ -2,6 +2,7 @@ import { type Browser, chromium, type Page } from "playwright-core";
 import type { Test } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { pathOf } from "../../harness/programs.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 
@@ -30,6 +31,8 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
   const leader = await cluster.untilLed();
   const [watched, other] = cluster.agents.filter((agent) => agent !== leader);
   if (watched === undefined || other === undefined) throw new Error("three agents");
+  // The docs capture this table, and a later restore removes it. The cluster would show that as a problem.
+  t.match(await runTrivet(["capture", "sale", "--off", "--api", leader.url]), { code: 0 });
   const faults: string[] = [];
   const page = await open(browser, watched);
   page.on("pageerror", (error) => faults.push(String(error)));

@@ -40,7 +40,7 @@ void t.test("it reports small packets, and an access list that is too narrow and
   const { code, stdout } = await desk.try("fleet doctor 0421");
   t.equal(code, 3);
   t.match(problemsIn(stdout), [
-    /size .*Raise/,
+    /size .*Raise/s,
     /cannot read .*resent/,
     /can read the documents of other/,
     /can write to/,

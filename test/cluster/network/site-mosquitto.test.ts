@@ -145,7 +145,7 @@ t.test("agents whose only brokers are two Mosquittos", async (t) => {
       t.notMatch(statuses.map(describeHealth).join(), /recover/);
       t.match(
         (await runTrivet(["status", "--api", agents[0]?.url ?? ""])).stdout,
-        /^no quorum: .*^- No broker is connected/ms,
+        /^no quorum: .*^warning +No broker is connected/ms,
       );
       await broker.start();
       await Promise.all(agents.map((agent) => untilServed(agent, BEAT)));

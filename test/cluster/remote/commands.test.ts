@@ -25,7 +25,9 @@ t.test("an operator works at remote sites", async (t) => {
   await new Till([lone]).sell();
 
   await t.test("commands that use the API run there, on any box", async (t) => {
-    t.match(await office.run("--site 0421 status"), /^HA: yes/);
+    // The agent looks for a missing captured table only every few seconds.
+    await office.until("--site 0421 status", /^HA: yes/);
+    await office.until("--site 0007 status", /^HA: no/);
     const names = boxes.map(({ name }) => name);
     const shown = await Promise.all(
       names.map((name) => office.run(`status --json --site 0421 --node ${name}`)),

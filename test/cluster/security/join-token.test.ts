@@ -94,9 +94,9 @@ t.test("new nodes join with a token", async (t) => {
       await untilOneKey([first], 1);
       await operate(first, "key", "rotate");
       t.strictSame(
-        JSON.parse(await operate(first, "token", "list", "--json")),
+        JSON.parse(await operate(first, "token", "list", "--json")).join,
         [],
-        "a rotation deletes the tokens",
+        "a rotation deletes the join tokens",
       );
       await untilOneKey([first], 2);
     },

@@ -42,6 +42,11 @@ t.test("the whole database can be backed up and restored", async (t) => {
   t.teardown(() => cluster.end());
   const [first, second, third] = cluster.agents;
   if (first === undefined || second === undefined || third === undefined) throw new Error("three agents");
+  // A node makes one backup at a time, so wait for those that the nodes make when they start.
+  const names = await until("a backup of each node", DEADLINE_MS, async () => {
+    const found = (await readdir(directory)).filter((name) => name.endsWith(".db"));
+    return found.length >= 3 ? found : null;
+  });
   await first.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)"]);
 
   // This client gives up after 30 seconds. With the large database, it would test the speed of the machine.
@@ -142,10 +147,6 @@ t.test("the whole database can be backed up and restored", async (t) => {
   });
 
   await t.test("a backup, including an automatic one, can seed a new cluster", async (t) => {
-    const names = await until("a backup of each node", DEADLINE_MS, async () => {
-      const found = (await readdir(directory)).filter((name) => name.endsWith(".db"));
-      return found.length >= 3 ? found : null;
-    });
     t.match(names.sort()[0], /^trivet-n1-\d{8}T\d{6}Z\.db$/);
     const other = await TestCluster.start(1);
     t.teardown(() => other.end());
