@@ -153,12 +153,15 @@ export class Office extends Desk {
     return box;
   }
 
-  /** Starts the boxes `till-1` to `till-3` of a site. Resolves once the site is healthy. */
+  /** Starts the boxes `till-1` to `till-3` of a site. Resolves once all three vote, and head office knows them. */
   async openSite(site: string): Promise<readonly [AgentProcess, AgentProcess, AgentProcess]> {
     const prepare = (nth: number) => this.prepareBox(site, `till-${nth}`, "--bootstrap-expect", "3");
     const boxes = [await prepare(1), await prepare(2), await prepare(3)] as const;
     for (const box of boxes) box.start();
-    await this.until(`fleet status ${site}`, /health +ok\n.*boxes +3\n/s);
+    for (const box of boxes)
+      await box.untilStatus("three vote", ({ cluster }) => cluster.failuresTolerated === 1);
+    // A site is degraded until the test creates the table that it captures.
+    await this.until(`fleet status ${site}`, /health +(?:ok|degraded)\n.*boxes +3\n/s);
     return boxes;
   }
 
