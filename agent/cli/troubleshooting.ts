@@ -1,7 +1,7 @@
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import type { ProblemId } from "../core/status/problem-kinds.ts";
-import { atDesk, entryOf, type Problem, worstSeverity } from "../core/status/problems.ts";
+import { atDesk, entryOf, type Problem, recognize, worstSeverity } from "../core/status/problems.ts";
 import { printable } from "../platform/text/text.ts";
 import { EXIT_CODE, type ParsedArguments } from "./command.ts";
 
@@ -23,7 +23,7 @@ export function withEntry(problem: Problem): Problem & { readonly see: string } 
 
 /** Returns the problem with a remedy for whoever runs the command. With `--site`, that person is not at the box. */
 export function forReader(problem: Problem, { site }: Pick<ParsedArguments, "site">): Problem {
-  return site ? atDesk(problem, site.name) : problem;
+  return site ? atDesk({ ...problem, ...recognize(problem) }, site.name) : problem;
 }
 
 const SEVERITY_WIDTH = 9;

@@ -2833,6 +2833,7 @@ components:
         - a-box-overrides-the-fleet
         - an-update-is-running
         - an-update-is-pending
+        - an-update-is-stuck
         - the-update-channel-has-expired
         - an-app-is-unhealthy
         - an-app-has-not-confirmed

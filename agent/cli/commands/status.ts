@@ -56,7 +56,9 @@ export const statusCommand: Command = {
     if (!args.has("watch")) {
       const found = await firstStatus(apis);
       printLines(draw(found));
-      return args.has("check") ? checkCodeOf(found.problems) : EXIT_CODE.done;
+      return args.has("check")
+        ? checkCodeOf(found.problems.map((problem) => forReader(problem, args)))
+        : EXIT_CODE.done;
     }
     process.once("SIGINT", () => process.exit(EXIT_CODE.done));
     const screen = process.stdout.isTTY && !isJson ? new LiveScreen() : { show: printLines };

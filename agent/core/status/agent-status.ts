@@ -33,7 +33,7 @@ export interface AgentStatus {
     readonly votersReachable: number;
     /** How many more voters can fail without stopping writes; -1 without a quorum. */
     readonly failuresTolerated: number;
-    /** Sentences that explain the current placement and any pending change. Empty unless this node leads and placement is automatic. */
+    /** Sentences that explain the current placement and any pending change. Empty unless this node leads. */
     readonly placement: readonly string[];
     readonly keys: KeyStatus;
   };

@@ -138,7 +138,6 @@ interface UnreadyInput {
   /** Null until the node is a member of a cluster. */
   readonly replica: ReplicaStatus | null;
   /** Where this node's reads are served. */
-  /** Where this node's reads go. */
   readonly reads: "here" | "elsewhere" | "nowhere";
   /** This node's own problems. */
   readonly problems: readonly ProblemId[];

@@ -35,7 +35,7 @@ const FREE_SPACE = {
     "Delete rows that you no longer need with `trivet --site SITE sql`, or send a box with a larger disk.",
 };
 const REPAIRS_ITSELF = "The node repairs itself from the others. If this happens again, replace its card.";
-const NEW_CARD = "Prepare a new card for the box with `trivet card SITE`.";
+const NEW_CARD = "Prepare a new card for the box with `trivet card BOOT-PARTITION --site SITE`.";
 
 /**
  * Every kind of problem, by its id. To add one, add an entry here, and one to docs/troubleshooting.md whose anchor is the id. Scripts rely
@@ -53,7 +53,7 @@ export const PROBLEM_KINDS = {
     remedy:
       "Bring the missing voters back. If they are permanently lost, run `trivet recover` on the node whose data you want to keep.",
     deskRemedy:
-      "Have the missing boxes switched on. If they are permanently lost, run `trivet --site SITE recover`.",
+      "Have the missing boxes' power and cables checked, because they may be working without the one that reports. Only if they are permanently lost, run `trivet --site SITE recover`.",
   },
   "the-cluster-accepts-no-writes": {
     severity: "critical",
@@ -296,6 +296,10 @@ export const PROBLEM_KINDS = {
     severity: "notice",
     remedy: "The update continues by itself once its obstacle is gone.",
   },
+  "an-update-is-stuck": {
+    severity: "warning",
+    remedy: "Fix what the reason names. The update then continues by itself.",
+  },
   "the-update-channel-has-expired": {
     severity: "warning",
     remedy: "Publish the channel again, and check the box's clock.",
@@ -313,7 +317,7 @@ export const PROBLEM_KINDS = {
   "head-office-is-unreachable": {
     severity: "warning",
     remedy: "Check the site's Internet connection and firewall.",
-    deskRemedy: "Check the address that you have published, and run `trivet fleet doctor`.",
+    deskRemedy: "Check the address that you have published. If it is a broker's, run `trivet fleet doctor`.",
   },
   "head-office-is-behind": {
     severity: "warning",

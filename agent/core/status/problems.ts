@@ -1,4 +1,5 @@
 import {
+  PROBLEM_IDS,
   PROBLEM_KINDS,
   type ProblemId,
   type ProblemKind,
@@ -24,6 +25,8 @@ export interface Problem {
   readonly digest?: string | undefined;
 }
 
+const UNKNOWN = "a-site-has-an-unknown-problem";
+
 export function kindOf(id: ProblemId): ProblemKind {
   return PROBLEM_KINDS[id];
 }
@@ -36,6 +39,22 @@ export function createProblem(
   remedy = kindOf(id).remedy,
 ): Problem {
   return { id, severity: kindOf(id).severity, subject, text, remedy };
+}
+
+/**
+ * Returns the id and the severity of a problem that a site has sent. A site cannot play down a known kind. A newer agent may send a kind
+ * that this release does not know, and that problem must still be shown.
+ */
+export function recognize(found: {
+  readonly id?: unknown;
+  readonly severity?: unknown;
+}): Pick<Problem, "id" | "severity"> {
+  const id = PROBLEM_IDS.find((each) => each === found.id);
+  if (id !== undefined && id !== UNKNOWN) return { id, severity: kindOf(id).severity };
+  return {
+    id: UNKNOWN,
+    severity: SEVERITIES.find((each) => each === found.severity) ?? kindOf(UNKNOWN).severity,
+  };
 }
 
 /** Returns the problem with a remedy that works from the operator's desk. */

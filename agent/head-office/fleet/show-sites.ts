@@ -126,6 +126,7 @@ export function summarizeSite(
   const lacksDocument =
     (published.fleet ?? seen.fleet) !== seen.fleet || (published.site ?? seen.site) !== seen.site;
   const isBehind = lacksDocument || report.problems.some(({ id }) => id === "a-signing-key-is-revoked");
+  const hasRefused = report.problems.some(({ id }) => id === "a-document-is-refused");
   const isHijacked = report.trusts.some((key) => !keys.includes(key));
   const progress = isBehind && ["applied", "incomplete"].includes(report.state) ? "behind" : report.state;
   const state = isHijacked ? "hijacked" : progress;
@@ -133,7 +134,7 @@ export function summarizeSite(
     ...(isHijacked ? [HIJACKED] : []),
     ...(hasAnswered ? [] : [SILENT]),
     ...report.problems,
-    ...(lacksDocument && progress === "behind" ? [BEHIND] : []),
+    ...(lacksDocument && !hasRefused ? [BEHIND] : []),
   ]).map((problem) => atDesk(problem, site));
   const worst = healthOf(problems);
   const health = !hasAnswered && worst === "degraded" ? "no uplink" : worst;

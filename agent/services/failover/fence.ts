@@ -90,7 +90,7 @@ function findInterface(
       ),
     };
   if ([...own.map(({ address }) => address), ...others, ...readGateways()].includes(site.address))
-    return { obstacle: failing("The address is in use by a box or a router.", "Choose an unused one.") };
+    return { obstacle: failing("The address is in use by a box or a router. Choose an unused one.") };
   if (!["/usr/bin/arping", "/usr/sbin/arping"].some((path) => existsSync(path)))
     return { obstacle: failing("arping is missing.", "Run: apt install iproute2 iputils-arping") };
   if (!existsSync(FENCE_DIRECTORY))

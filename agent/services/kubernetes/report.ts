@@ -42,7 +42,10 @@ export interface KubernetesReport {
   readonly addons: readonly string[];
 }
 
-/** Returns a problem that keeps Kubernetes, or a part of it, from working. */
+/**
+ * Returns a problem that keeps Kubernetes, or a part of it, from working. Head office does not get `remedy`, so use that only for what needs
+ * a login on the box, and put other advice into `text`.
+ */
 export function unhealthy(text: string, remedy?: string): Problem {
   return createProblem("kubernetes-is-not-healthy", "kubernetes", text, remedy);
 }

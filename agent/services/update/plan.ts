@@ -163,7 +163,7 @@ function assess(wanted: Wanted, installed: Installed, situation: Situation): Pro
   // Show progress in steps of 10 %, because each change of a text is reported to the operator.
   const tenths = Math.floor((10 * (files.find((file) => file.sha256 === sha256)?.bytes ?? 0)) / wanted.bytes);
   if (!staged && fault)
-    return progress(fault.is === "failed" ? "a-change-has-failed" : "an-update-is-pending", fault.why, node);
+    return progress(fault.is === "failed" ? "a-change-has-failed" : "an-update-is-stuck", fault.why, node);
   if (!staged) return progress("an-update-is-running", `downloading, ${10 * tenths} %`, node);
   const { manifest } = staged;
   try {

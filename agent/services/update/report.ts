@@ -1,7 +1,7 @@
 import { type Problem, worstFirst } from "../../core/status/problems.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import type { Installed } from "../fleet/artifact-policy.ts";
-import { type ChangeProblemId, changeProblem } from "../fleet/site/change-problems.ts";
+import { type ChangeProblemId, changeProblem, isWait } from "../fleet/site/change-problems.ts";
 import type { SoftwareReport } from "../fleet/site/fleet-report.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import { type Failure, SETTINGS_RELEASE, type SiteState } from "./site-state.ts";
@@ -68,9 +68,7 @@ export function addUpdateMetrics(
   report: UpdateReport,
   problems: readonly Problem[],
 ): void {
-  const unfinished = problems.filter(
-    ({ id }) => id === "an-update-is-pending" || id === "an-update-is-running",
-  );
+  const unfinished = problems.filter((problem) => isWait(problem) || problem.id === "an-update-is-running");
   const versions = own.installed.map(({ name, version }) => [{ name, version }, 1] as const);
   // Labels: name, version
   text.gauge("trivet_software_info", "The releases that updates have installed on this box.", versions);

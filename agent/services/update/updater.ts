@@ -174,7 +174,7 @@ export class Updater {
     try {
       act();
     } catch (error) {
-      this.problems = [changeProblem("an-update-is-pending", "software", messageOf(error))];
+      this.problems = [changeProblem("an-update-is-stuck", "software", messageOf(error))];
       [this.#plan, this.#restartPlan] = [null, null];
       this.presence = { ...NO_UPDATES, problems: this.problems };
     }
@@ -228,9 +228,9 @@ export class Updater {
     const { nodeId, settings, clock } = this.#options;
     const [node, { channel, installer }] = [settings.name, this.#faults];
     if (installer && state.turn?.nodeId === nodeId && state.turn.release.name !== SETTINGS_RELEASE)
-      yield changeProblem("an-update-is-pending", "turn", messageOf(installer), node);
+      yield changeProblem("an-update-is-stuck", "turn", messageOf(installer), node);
     for (const why of this.#workloads?.problems ?? [])
-      yield changeProblem("an-update-is-pending", "workloads", why, node);
+      yield changeProblem("an-update-is-stuck", "workloads", why, node);
     const isRefused = isTrivetError(channel, "document-refused", "untrusted");
     const id = isRefused ? "a-document-is-refused" : "head-office-is-unreachable";
     if (channel) yield changeProblem(id, "channel", messageOf(channel), node);

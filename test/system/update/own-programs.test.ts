@@ -113,7 +113,7 @@ t.test("a box updates the operator's own programs", async (t) => {
     await host.put(office.path(pack("till", "7", RUNS)), "root/till.deb");
     await sh(host, "apt-get install -y /root/till.deb");
     await untilSoftware("till", "7");
-    t.match(await sh(host, "trivet status"), /overridden: 1 has been replaced by 7$/m);
+    t.match(await sh(host, "trivet status"), /overridden: 1 has been replaced by 7 on the box$/m);
     await sh(host, "apt-get remove -y job");
     await untilSoftware("job", undefined);
     t.match(await sh(host, "trivet update status"), /^Installed: till 7$/m);

@@ -93,7 +93,7 @@ t.test("three boxes install what the fleet's document names", async (t) => {
       /longer on n\d failed: \S+ does not have the \d+ bytes/,
       /signer on n\d failed: The artifact is not signed with a trusted key/,
       /board on n\d failed: The artifact is for armhf, but this box is/,
-      /huge on n\d pending: not enough disk space/,
+      /huge on n\d stuck: not enough disk space/,
     );
     for (const name of Object.keys(software))
       t.strictSame([...site.journal(name, "1"), ...site.journal(name, "3")], []);
@@ -155,7 +155,7 @@ t.test("three boxes install what the fleet's document names", async (t) => {
     const whole = await readFile(path);
     await writeFile(path, whole.subarray(0, 1_000));
     await office.publish({ software: { scale } });
-    t.notMatch(await site.untilShown(/pending: cannot download \S+: the server has only 1000 of/), /^failed/);
+    t.notMatch(await site.untilShown(/stuck: cannot download \S+: the server has only 1000 of/), /^failed/);
     await writeFile(path, whole);
     await site.untilShown(/^applied \d+\ninstalled scale 1\n/);
   });

@@ -1,7 +1,7 @@
 import { readFileSync } from "node:fs";
 import { t } from "tap";
 import { findCommand, isRemote, parseArguments, splitLeadingFlags } from "../../../agent/cli/command.ts";
-import { formatProblems } from "../../../agent/cli/troubleshooting.ts";
+import { formatProblems, forReader } from "../../../agent/cli/troubleshooting.ts";
 import { COMMANDS } from "../../../agent/commands.ts";
 import { PROBLEM_IDS } from "../../../agent/core/status/problem-kinds.ts";
 import { atDesk, createProblem } from "../../../agent/core/status/problems.ts";
@@ -55,6 +55,15 @@ t.test("every remedy that is shown at the desk works from the desk", async (t) =
       t.equal(isForSite, needsAgent, `trivet ${words.join(" ")} has --site exactly if it talks to an agent`);
     }
   }
+});
+
+t.test("a site can send a kind of problem that this release does not know", async (t) => {
+  const problem = { ...createProblem("a-disk-is-full", "a", "x"), id: "later", severity: "dire" } as never;
+  t.match(forReader(problem, { site: { name: "0421" } as never }), {
+    id: "a-site-has-an-unknown-problem",
+    severity: "warning",
+    text: "x",
+  });
 });
 
 t.test(

@@ -1,5 +1,10 @@
 import { t } from "tap";
-import { createProblem } from "../../../agent/core/status/problems.ts";
+import { createProblem, type Problem } from "../../../agent/core/status/problems.ts";
+import {
+  listStanding,
+  progressOf,
+  sentDocument,
+} from "../../../agent/head-office/fleet/rollout/site-progress.ts";
 import { summarizeSite } from "../../../agent/head-office/fleet/show-sites.ts";
 import { parseReport } from "../../../agent/services/fleet/site/fleet-report.ts";
 import { parseProblems, reportProblems } from "../../../agent/services/fleet/site/reported-problems.ts";
@@ -34,7 +39,7 @@ t.test("head office takes neither a remedy nor its rating of a site from the rep
   const report = parseReport({
     ...{ state: "applied", seen: {}, software: {}, health: "ok" },
     problems: [
-      { ...hostile, id: "a-node-is-unreachable", severity: "warning" },
+      { ...hostile, id: "a-node-is-unreachable", severity: "notice" },
       { ...hostile, id: "__proto__", severity: { toString: 0 } },
       { ...hostile, id: "from-a-later-release", severity: "critical", text: "y" },
     ],
@@ -56,4 +61,34 @@ t.test("head office takes neither a remedy nor its rating of a site from the rep
     ],
   );
   t.notMatch(problems.map(({ remedy }) => remedy).join(), /evil|rm -rf/);
+});
+
+/** A site that responds, and has version 1 of the fleet document. */
+function siteWith(state: string, ...problems: readonly Problem[]) {
+  const report = parseReport({ state, seen: { fleet: 1 }, software: {}, problems });
+  if (report === null) throw new Error("invalid report");
+  return { isOnline: true, hasAnswered: true, report };
+}
+
+t.test(
+  "a site that lacks the published document has a warning, whatever else it is waiting for",
+  async (t) => {
+    const waiting = siteWith("waiting", createProblem("an-update-is-pending", "software/till", "It waits."));
+    t.match(summarizeSite("0421", waiting, { fleet: 2, site: undefined }, []), {
+      health: "degraded",
+      problems: [{ id: "a-site-lacks-a-document" }],
+    });
+  },
+);
+
+t.test("a problem that a site had before a rollout does not excuse a new one", async (t) => {
+  const old = createProblem("too-few-nodes-vote", "cluster", "Old.");
+  const fresh = createProblem("kubernetes-is-not-healthy", "kubernetes", "New.");
+  const standing = listStanding(siteWith("applied", old).report, 1);
+  const sent = sentDocument("fleet", 1, Buffer.of());
+  t.match(progressOf("0421", siteWith("applied", old), sent, standing), { stage: "good" });
+  t.match(progressOf("0421", siteWith("applied", old, fresh), sent, standing), {
+    stage: "applying",
+    reason: "New.",
+  });
 });

@@ -58,13 +58,18 @@ t.test("findOverlaps() names the way out that is still open", async (t) => {
     { name: "wlan0", via: "10.44.0.0" },
   ];
   const found = "Interface eth0 has an address in 10.43.0.0/16, which is reserved for Kubernetes.";
-  t.strictSame(findOverlaps(EMPTY_ROSTER, DEFAULT_RANGES, links).map(describeProblem), [
-    `${found} Set kubernetes-service-cidr to a free range, and restart the agent.`,
-  ]);
-  t.strictSame(findOverlaps(EMPTY_ROSTER, OTHER, links).map(describeProblem), []);
-  t.strictSame(findOverlaps(STARTED, OTHER, links).map(describeProblem), [
-    `${found} Use a different range for that network.`,
-  ]);
+  t.strictSame(
+    findOverlaps(EMPTY_ROSTER, DEFAULT_RANGES, links).map(({ text }) => text),
+    [`${found} Set kubernetes-service-cidr to a free range, and restart the agent.`],
+  );
+  t.strictSame(
+    findOverlaps(EMPTY_ROSTER, OTHER, links).map(({ text }) => text),
+    [],
+  );
+  t.strictSame(
+    findOverlaps(STARTED, OTHER, links).map(({ text }) => text),
+    [`${found} Use a different range for that network.`],
+  );
 });
 
 t.test("findIgnoredRanges() reports a setting that differs from the cluster's range", async (t) => {

@@ -18,7 +18,7 @@ import { bytesOf, parseRollout, type Rollout, type RolloutStep } from "./rollout
 import {
   describeProgress,
   describeSites,
-  isHealthy,
+  listStanding,
   progressOf,
   type SiteProgress,
   sentDocument,
@@ -48,7 +48,7 @@ interface RunOptions {
   readonly stopAt: number;
   /** These sites receive the steps too, but their results are ignored. */
   readonly skipped: readonly string[];
-  /** The file that records which sites are participating and which are healthy. A restarted run cannot learn this from the broker. */
+  /** The file that records which sites are participating, and their earlier problems. A restarted run cannot learn this from the broker. */
   readonly statePath: string;
 }
 
@@ -71,8 +71,8 @@ class RolloutRun {
   readonly #all: readonly RolloutStep[];
   /** The sites that have responded recently. A poll that evaluates progress replaces the set, and any other poll adds to it. */
   readonly #responded: Set<string>;
-  /** The sites that were healthy before the rollout reached them. See `isHealthy`. */
-  readonly #healthy: Set<string>;
+  /** The problems that each site had before the rollout reached it. See `listStanding`. */
+  readonly #standing: Map<string, readonly string[]>;
   /** The highest version of the fleet document that a site reported in the last poll. Skipped sites are not counted. */
   #newestSeen = 0;
   /** For each site that is `silent` or `applying`, the time when the wait for it began. */
@@ -85,9 +85,9 @@ class RolloutRun {
     const saved = existsSync(options.statePath) ? parseJsonObject(readTextFile(options.statePath)) : null;
     // The file may be left over from an earlier rollout with the same name, so use it only if the version matches.
     const isOwn = saved?.["version"] === options.rollout.undo.version;
-    const load = (name: string) => new Set<string>(isOwn && Array.isArray(saved[name]) ? saved[name] : []);
-    this.#responded = load("participants");
-    this.#healthy = load("healthy");
+    const load = (name: string) => (isOwn && Array.isArray(saved[name]) ? saved[name] : []);
+    this.#responded = new Set(load("participants"));
+    this.#standing = new Map(load("standing"));
     this.#all = [...options.rollout.steps, options.rollout.undo];
   }
 
@@ -142,7 +142,7 @@ class RolloutRun {
         resender.onReport(site, polled);
         const first = firstSteps.get(site) ?? step;
         if (first.version <= step.version) return [this.#evaluate(site, polled, step, first)];
-        this.#noteHealth(site, polled);
+        this.#noteProblems(site, polled);
         return [];
       });
       if ((await this.#current(broker, step)) !== step) return sites;
@@ -192,7 +192,7 @@ class RolloutRun {
     );
     const isParticipant = hasApplied || this.#responded.has(site) || this.#waitingSinceMs.has(site);
     const sent = sentDocument("fleet", step.version, bytesOf(step), this.#options.rollout.software);
-    const found = progressOf(site, polled, sent, this.#healthy.has(site));
+    const found = progressOf(site, polled, sent, this.#standing.get(site));
     const progress: SiteProgress =
       found.stage === "offline" && isParticipant ? { site, stage: "silent" } : found;
     if (progress.stage !== "applying" && progress.stage !== "silent") {
@@ -215,7 +215,7 @@ class RolloutRun {
     if (evaluate) this.#responded.clear();
     for (const [site, polled] of responses) {
       this.#responded.add(site);
-      if (Number(polled.report?.seen.fleet) <= rollout.base) this.#noteHealth(site, polled);
+      if (Number(polled.report?.seen.fleet) <= rollout.base) this.#noteProblems(site, polled);
     }
     const seen = responses.map(([site, { report }]) =>
       skipped.includes(site) ? 0 : report?.seen.fleet || 0,
@@ -224,19 +224,18 @@ class RolloutRun {
     return sites;
   }
 
-  /** Records whether a site is healthy before the rollout reaches it. Do not call this for a site that already has the change. */
-  #noteHealth(site: string, { report }: PolledSite): void {
+  /** Records a site's problems before the rollout reaches it. Do not call this for a site that already has the change. */
+  #noteProblems(site: string, { report }: PolledSite): void {
     const { steps, undo } = this.#options.rollout;
     const [first = undo] = steps;
-    if (report && isHealthy(report, first.version)) this.#healthy.add(site);
-    else this.#healthy.delete(site);
+    if (report) this.#standing.set(site, listStanding(report, first.version));
   }
 
   /** Saves the participants. Otherwise, if a step took a site offline, a restarted run would assume that the site was never online. */
   #save(): Promise<void> {
     const { statePath, rollout } = this.#options;
     const participants = [...new Set([...this.#responded, ...this.#waitingSinceMs.keys()])];
-    const state = { version: rollout.undo.version, participants, healthy: [...this.#healthy] };
+    const state = { version: rollout.undo.version, participants, standing: [...this.#standing] };
     return replaceFileAt(statePath, JSON.stringify(state));
   }
 

@@ -2,7 +2,7 @@ import { basename } from "node:path";
 import type { ProblemId } from "../../../core/status/problem-kinds.ts";
 import { needsAttention } from "../../../core/status/problems.ts";
 import { printable } from "../../../platform/text/text.ts";
-import { isAboutChange, isFailure, isGap } from "../../../services/fleet/site/change-problems.ts";
+import { isAboutChange, isFailure, isGap, isWait } from "../../../services/fleet/site/change-problems.ts";
 import { type FleetReport, hashDocument } from "../../../services/fleet/site/fleet-report.ts";
 import type { ReportedProblem } from "../../../services/fleet/site/reported-problems.ts";
 import type { PolledSite } from "../broker/fleet-broker.ts";
@@ -64,20 +64,25 @@ function findHarm(
   );
 }
 
-/** See `findHarm`. */
-export function isHealthy(report: FleetReport, version: number): boolean {
-  return findHarm(report, version).length === 0;
+/** Names the problems that a site has before it gets the document `version`, so that `progressOf` does not blame them on that document. */
+export function listStanding(report: FleetReport, version: number): readonly string[] {
+  return findHarm(report, version).map(nameOf);
+}
+
+function nameOf({ id, subject }: ReportedProblem): string {
+  return `${id} ${subject}`;
 }
 
 /**
- * Derives a site's progress with the document `sent` from the site's report. A site that has not responded is `offline`. A site that was
- * healthy and is now degraded still counts as `applying`, because the document may be the cause.
+ * Derives a site's progress with the document `sent` from the site's report. A site that has not responded is `offline`. A site with a
+ * problem that is not among its `standing` ones still counts as `applying`, because the document may be the cause. If those are unknown,
+ * only a critical problem has that effect.
  */
 export function progressOf(
   site: string,
   polled: PolledSite,
   sent: SentDocument,
-  wasHealthy = false,
+  standing?: readonly string[],
 ): SiteProgress {
   if (polled.report === null || !polled.hasAnswered) return { site, stage: "offline" };
   const { seen, state, problems, software: installed } = polled.report;
@@ -97,10 +102,11 @@ export function progressOf(
   const failure = changes.find(isFailure);
   if (failure || (state === "failed" && changes.length === all.length))
     return { site, stage: "failed", reason: failure?.text };
-  const [harm] = findHarm(polled.report, sent.version);
-  if (harm && (wasHealthy || harm.severity === "critical"))
-    return { site, stage: "applying", reason: harm.text };
-  const [running, pending] = [find("an-update-is-running"), find("an-update-is-pending")];
+  const harm = findHarm(polled.report, sent.version).find(
+    (problem) => problem.severity === "critical" || standing?.includes(nameOf(problem)) === false,
+  );
+  if (harm) return { site, stage: "applying", reason: harm.text };
+  const [running, pending] = [find("an-update-is-running"), changes.find(isWait)];
   if (running) return { site, stage: "updating", reason: running.text };
   if (pending) return { site, stage: "waiting", reason: pending.text };
   if (state === "applying" && !all.some(({ id }) => id === "an-update-is-running"))

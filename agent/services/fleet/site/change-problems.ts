@@ -11,6 +11,7 @@ const WORDS = {
   "a-box-overrides-the-fleet": "overridden",
   "an-update-is-running": "updating",
   "an-update-is-pending": "pending",
+  "an-update-is-stuck": "stuck",
   "the-update-channel-has-expired": "expired",
   "an-app-is-unhealthy": "failed",
   "an-app-has-not-confirmed": "not confirmed",
@@ -36,6 +37,11 @@ export function isAboutChange({ id }: HasId): boolean {
 /** True if the problem makes a site `failed`. */
 export function isFailure({ id }: HasId): boolean {
   return id === "a-change-has-failed" || id === "an-app-is-unhealthy";
+}
+
+/** True if the problem makes a site `waiting`. */
+export function isWait({ id }: HasId): boolean {
+  return id === "an-update-is-pending" || id === "an-update-is-stuck";
 }
 
 /** True if the problem makes a site `incomplete`. Nothing has failed, but part of a document needs a restart, an upgrade or a new broker. */

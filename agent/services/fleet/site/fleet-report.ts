@@ -7,7 +7,7 @@ import type { ProblemId } from "../../../core/status/problem-kinds.ts";
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import { isJsonObject, type JsonObject } from "../../../platform/encoding/codec.ts";
 import type { CheckedDocument } from "../document/fleet-document.ts";
-import { changeProblem, isAboutChange, isFailure, isGap } from "./change-problems.ts";
+import { changeProblem, isAboutChange, isFailure, isGap, isWait } from "./change-problems.ts";
 import type { SenderStatus } from "./data-sender.ts";
 import {
   type Health,
@@ -85,7 +85,7 @@ export interface FleetReport extends DataStatus {
   readonly at: number;
   /**
    * If several states apply, the first one in this list is reported. `refused` therefore implies that the site has finished applying the
-   * documents that it did accept. `waiting` means that a software update is pending. For `incomplete`, see `isGap`.
+   * documents that it did accept. `waiting` means that a software update is pending or stuck. For `incomplete`, see `isGap`.
    */
   readonly state: "failed" | "applying" | "waiting" | "refused" | "incomplete" | "applied";
   /** The worst severity among `problems`, as a word. */
@@ -205,7 +205,7 @@ export function buildReport(input: {
   const states = [
     ["failed", failed > 0],
     ["applying", isApplying || all.some((status) => status?.etag !== etag)],
-    ["waiting", has("an-update-is-pending")],
+    ["waiting", problems.some(isWait)],
     ["refused", has("a-document-is-refused")],
     ["incomplete", problems.some(isGap)],
   ] as const;

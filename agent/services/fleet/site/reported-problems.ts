@@ -1,6 +1,5 @@
 import { summarize } from "../../../core/status/node-problems.ts";
-import { PROBLEM_IDS, SEVERITIES } from "../../../core/status/problem-kinds.ts";
-import { kindOf, type Problem, worstFirst, worstSeverity } from "../../../core/status/problems.ts";
+import { kindOf, type Problem, recognize, worstFirst, worstSeverity } from "../../../core/status/problems.ts";
 import { isJsonObject } from "../../../platform/encoding/codec.ts";
 
 /** A problem in a site's report. It has no remedy. That keeps the report small, and keeps a site from choosing the commands that an operator runs. */
@@ -27,14 +26,12 @@ export function parseProblems(found: unknown): readonly ReportedProblem[] | null
   return problems.every((problem) => problem !== null) ? limit(problems) : null;
 }
 
-/** A newer agent may report a kind or a severity that this release does not know. Such a problem must still be shown. */
 function parseProblem(found: unknown): ReportedProblem | null {
   if (!isJsonObject(found)) return null;
-  const { id, severity, subject, text, digest } = found;
+  const { subject, text, digest } = found;
   if (typeof subject !== "string" || typeof text !== "string") return null;
   return {
-    id: PROBLEM_IDS.find((each) => each === id) ?? "a-site-has-an-unknown-problem",
-    severity: SEVERITIES.find((each) => each === severity) ?? "warning",
+    ...recognize(found),
     subject,
     text,
     ...(typeof digest === "string" && { digest }),

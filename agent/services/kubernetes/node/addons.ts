@@ -94,8 +94,7 @@ function findWait(pod: Pod): Problem | null {
   const resource = /Insufficient (\S+\/\S*\w)/.exec(message)?.[1];
   if (resource === undefined) return null;
   return unhealthy(
-    `The pod ${formatPodName(idOf(pod))} is waiting for a free ${resource}.`,
-    "Plug one in, or remove a workload that needs one.",
+    `The pod ${formatPodName(idOf(pod))} is waiting for a free ${resource}. Plug one in, or remove a workload that needs one.`,
   );
 }
 

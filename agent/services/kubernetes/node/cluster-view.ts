@@ -122,8 +122,7 @@ export function assessKubernetes(
     ...self.waiting,
     ...claimsOn((nodeId) => !(nodeId in roster.boxes)).map((claim) =>
       unhealthy(
-        `The volume of ${claim} is on a box that has left the cluster.`,
-        "Delete the claim and its pod to start with an empty volume.",
+        `The volume of ${claim} is on a box that has left the cluster. Delete the claim and its pod to start with an empty volume.`,
       ),
     ),
   ];

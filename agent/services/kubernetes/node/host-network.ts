@@ -59,8 +59,7 @@ export class HostNetwork {
       .filter(({ address }) => !this.isOnLink(address))
       .map(({ name, address }) =>
         unhealthy(
-          `Pods on this box cannot reach pods on ${name} (${address}).`,
-          "Put both boxes on the same subnet.",
+          `Pods on this box cannot reach pods on ${name} (${address}). Put both boxes on the same subnet.`,
         ),
       );
   }

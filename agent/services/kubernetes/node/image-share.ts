@@ -118,8 +118,7 @@ export class ImageShare {
       )
       .map(({ name }) =>
         unhealthy(
-          `The image ${name} differs between boxes.`,
-          "Remove the older file from /var/lib/trivet-images.",
+          `The image ${name} differs between boxes. Remove the older file from /var/lib/trivet-images.`,
         ),
       );
   }

@@ -292,8 +292,7 @@ export class LocalNode {
       ),
       ...this.#refusedLabels.map((label) =>
         unhealthy(
-          `Cannot set the Kubernetes label ${label}: the key and value must end in a letter or digit.`,
-          "Change the label.",
+          `Cannot set the Kubernetes label ${label}: the key and value must end in a letter or digit. Change the label.`,
         ),
       ),
       ...this.storage.problems,

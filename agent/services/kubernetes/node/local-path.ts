@@ -86,8 +86,7 @@ export class LocalPath {
       .filter((claim) => !canServe(claim))
       .map(({ metadata: { namespace, name } }) =>
         unhealthy(
-          `Cannot provision the claim ${namespace}/${name}: ${STORAGE_CLASS} only supports ReadWriteOnce file system volumes with no selector or data source.`,
-          "Change the claim.",
+          `Cannot provision the claim ${namespace}/${name}: ${STORAGE_CLASS} only supports ReadWriteOnce file system volumes with no selector or data source. Change the claim.`,
         ),
       );
   }

@@ -34,8 +34,7 @@ export function findOverlaps(
       .filter(({ via }) => isOverlapping(via, ranges[kind]))
       .map(({ name }) =>
         unhealthy(
-          `Interface ${name} has an address in ${ranges[kind]}, which is reserved for Kubernetes.`,
-          advice,
+          `Interface ${name} has an address in ${ranges[kind]}, which is reserved for Kubernetes. ${advice}`,
         ),
       );
   });
