@@ -242,7 +242,7 @@ function highest(statuses: readonly (DataStatus | null)[], field: keyof DataStat
 export interface SiteView {
   readonly status: AgentStatus;
   readonly peers: ReturnType<Bus["peers"]>;
-  /** The node names by id (see `Membership.names`). Dead boxes that have lost their vote are included, so that they are still reported. */
+  /** The node names by id. Dead boxes that have lost their vote are included, so that they are still reported. */
   readonly names: () => ReadonlyMap<string, string>;
 }
 
