@@ -1,4 +1,4 @@
-import { entryOf, needsAttention, type Problem } from "../core/status/problems.ts";
+import { entryOf, needsAttention, type Problem, worstSeverity } from "../core/status/problems.ts";
 
 /** The class that colours each severity. */
 export const TONES = { critical: "bad", warning: "fair", notice: "good", none: "good" } as const;
@@ -12,13 +12,18 @@ export function ProblemList({
   if (problems.length === 0) return null;
   const needsAnyone = problems.some(needsAttention);
   return (
-    <section class={needsAnyone ? "wide problems attention" : "wide problems"} aria-labelledby="problems">
+    <section
+      class={needsAnyone ? `wide problems attention ${worstSeverity(problems)}` : "wide problems"}
+      aria-labelledby="problems"
+    >
       <h2 id="problems">{needsAnyone ? "Needs attention" : "Notices"}</h2>
       <ul>
         {problems.map(({ id, severity, text, remedy }) => (
           <li key={`${id} ${text}`}>
             <strong>{severity}</strong> {text}
-            <small>{remedy}</small>
+            <small>
+              {remedy.split("`").map((part, nth) => (nth % 2 === 1 ? <code key={part}>{part}</code> : part))}
+            </small>
             <small class="soft">See {entryOf(id)}</small>
           </li>
         ))}

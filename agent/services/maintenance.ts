@@ -100,7 +100,7 @@ function runDoctor(): Promise<object> {
     execFile(
       process.execPath,
       [program, "doctor", "--json", ...flags],
-      { timeout: DOCTOR_MS },
+      { timeout: DOCTOR_MS, env: { ...process.env, TRIVET_API: "" } },
       (error, stdout, stderr) => {
         // Ignore the exit code if there is a result, because `doctor` exits with 3 when it finds a problem.
         const result = parseJsonObject(stdout);

@@ -7,6 +7,7 @@ import { type ApiServer, startApiServer } from "../core/api/start-api-server.ts"
 import { isLoopbackHost } from "../core/config/setting-kind.ts";
 import type { KubernetesMode, Settings } from "../core/config/settings.ts";
 import { ClusterNodes } from "../core/membership/controller/cluster-nodes.ts";
+import { findDiskFaults } from "../core/placement/disk-faults.ts";
 import { reserveBytes } from "../core/replica/disk-state.ts";
 import { AccessTokens } from "../core/security/access-tokens.ts";
 import type { AgentContext } from "../core/startup/agent-context.ts";
@@ -106,6 +107,7 @@ export async function startServices(core: Core): Promise<void> {
     backups.push(await add("offsite backups", (context) => uploadBackups(context, node, fleet)));
     void awaitingSetting.close();
   });
+  services.add("disk", { nodeProblems: (name) => findDiskFaults(name, core.box.scoreCard.measures) });
   services.add("time zone", new ClusterTimeZone({ objects, live, logger }));
 }
 

@@ -7,7 +7,7 @@ import type { AgentScore } from "../../core/status/agent-status.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings } from "../agent-settings.ts";
 import { type ApiResponse, errorFromResponse, getApi } from "../api-client.ts";
-import { anonymousApi } from "../api-flags.ts";
+import { anonymousApi, explicitUrls, resolveApis } from "../api-flags.ts";
 import type { ParsedArguments } from "../command.ts";
 import { parseStatus } from "../fetch-status.ts";
 import type { StatusResponse } from "../format-status.ts";
@@ -25,16 +25,18 @@ export interface Box {
   readonly runningSettings: unknown;
 }
 
-/** Reads the local agent's settings and queries its API. Never rejects. */
+/** Reads the local agent's settings and queries its API. Rejects only if `TRIVET_API` or its companions are invalid. */
 export async function readBox(args: ParsedArguments): Promise<Box> {
   const env = await withServiceEnv(args);
   const config = await agentSettings(args, env).catch(toError);
   const settings = config instanceof Error ? null : config.settings;
   const dataPath = settings?.data ?? resolveDataPath(args, env);
 
-  const apiUrl = `http://${formatHostPort(settings?.http ?? SETTINGS.http.defaultOf())}`;
-  const urls = settings?.socket ? [`unix:${settings.socket}`, apiUrl] : [apiUrl];
-  const apis = urls.map(anonymousApi);
+  const ownUrl = `http://${formatHostPort(settings?.http ?? SETTINGS.http.defaultOf())}`;
+  const ownUrls = settings?.socket ? [`unix:${settings.socket}`, ownUrl] : [ownUrl];
+  // Ask the same agent as the other commands do, unless a flag selects one.
+  const [named] = ["http", "config", "data"].some(args.has) ? [] : explicitUrls(args);
+  const [apiUrl, apis] = named ? [named, resolveApis(args)] : [ownUrl, ownUrls.map(anonymousApi)];
   // If the identity key is unusable, send the requests without an operator token. The "keys" check reports the bad key.
   const admin = await Promise.resolve()
     .then(() => apisForAdmin(args, apis, dataPath))

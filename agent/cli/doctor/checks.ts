@@ -231,10 +231,18 @@ async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<
     for (const [nodeId, url] of known.all) nodeIds.set(url, nodeId);
   }
   if (nodeIds.size === 0) return [skipped("No other box is known. To probe one: --peer mqtts://HOST:8883")];
+  // The agent keeps a link to every box that it has met. If one of its own is missing, the check of the cluster says so.
+  const isStranger = (url: string): boolean => {
+    const nodeId = nodeIds.get(url);
+    return (
+      !!nodeId && !(status instanceof Error) && !status.members.some((member) => member.nodeId === nodeId)
+    );
+  };
   return (await Promise.all([...nodeIds.keys()].map(probeBroker))).flatMap((probes) => {
     const { url, roundTripsMs } = probes;
     const outcomes = diagnoseProbes(probes, heartbeatMs);
-    if (roundTripsMs.length === 0) return outcomes;
+    if (roundTripsMs.length === 0)
+      return isStranger(url) ? [skipped(`${url} does not respond, but holds none of the data.`)] : outcomes;
     if (nodeIds.get(url)) onAgent(hostOfUrl(url));
     const down = links.find((link) => link.url === url && !link.up);
     if (down === undefined) return outcomes;

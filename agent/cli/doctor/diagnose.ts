@@ -1,5 +1,6 @@
 import type { LinkStatus } from "../../core/bus/open-broker-client.ts";
 import type { Settings } from "../../core/config/settings.ts";
+import { findDiskFaults } from "../../core/placement/disk-faults.ts";
 import { type Measures, NOTHING_MEASURED } from "../../core/placement/measure/measures.ts";
 import { describeBytes } from "../../core/placement/score.ts";
 import { voteObstacles } from "../../core/placement/score-note.ts";
@@ -33,8 +34,6 @@ export function diagnoseCluster({ cluster, problems }: StatusResponse): readonly
   return problems.some(needsAttention) ? problems : [ok(`${cluster.health}.`), ...problems];
 }
 
-const LIFE_LEFT_PERCENT_MIN = 20;
-
 export function diagnoseDisk(
   path: string,
   disk: Pick<Measures, "fileSystem" | "lifeLeftPercent"> & { readonly freeBytes: number },
@@ -45,18 +44,11 @@ export function diagnoseDisk(
     { voter: "auto", diskWatermarkBytes },
     [],
   );
-  const problems = obstacles.map(({ code, text }) =>
-    createProblem(
-      code === "disk-nearly-full" ? "a-disk-is-nearly-full" : "a-disk-is-failing",
-      path,
-      `${path}: ${text}`,
-    ),
-  );
-  const fails = (text: string, remedy?: string) =>
-    problems.push(createProblem("a-disk-is-failing", path, `${path}: ${text}`, remedy));
-  if (disk.fileSystem === "errors") fails("The file system has recorded errors.", "Run fsck on it.");
-  if (disk.lifeLeftPercent !== null && disk.lifeLeftPercent <= LIFE_LEFT_PERCENT_MIN)
-    fails(`The eMMC has at most ${disk.lifeLeftPercent} % of its life left.`);
+  const full = obstacles.filter(({ code }) => code === "disk-nearly-full");
+  const problems = [
+    ...full.map(({ text }) => createProblem("a-disk-is-nearly-full", path, text)),
+    ...findDiskFaults(path, disk),
+  ].map((problem) => ({ ...problem, text: `${path}: ${problem.text}` }));
   return problemsOr(problems, ok(`${path} has ${describeBytes(disk.freeBytes)} free.`));
 }
 

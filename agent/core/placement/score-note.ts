@@ -154,6 +154,10 @@ export class ScoreCard {
     this.#note = { ...NO_NOTE, labels: options.policy.labels };
   }
 
+  get measures(): Measures {
+    return this.#options.measures();
+  }
+
   get report(): ScoreReport {
     const { measures, policy } = this.#options;
     const found = measures();

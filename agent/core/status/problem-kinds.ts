@@ -141,7 +141,11 @@ export const PROBLEM_KINDS = {
     prevents: ["stand in", "lead"],
     ...FREE_SPACE,
   },
-  "a-disk-is-failing": { severity: "warning", remedy: "Replace the box or its card." },
+  "a-disk-is-failing": {
+    severity: "warning",
+    summary: "has a failing disk",
+    remedy: "Replace the box or its card.",
+  },
   "a-disk-is-slow": { severity: "warning", remedy: "Move the data to a faster disk." },
   "data-is-corrupt": {
     severity: "warning",

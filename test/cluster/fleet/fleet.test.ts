@@ -150,7 +150,12 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   );
 
   await t.test("a site does not apply a document that it rejects, and the operator sees why", (t) =>
-    checkRefusals(t, { cluster, trivet, broker: { url: operatorUrl, ca: certificate } }),
+    checkRefusals(t, {
+      cluster,
+      trivet,
+      publish: () => publish({ apps: { junk: false } }),
+      broker: { url: operatorUrl, ca: certificate },
+    }),
   );
 
   await t.test("a broker that reverts to an older document is detected and corrected", async (t) => {
@@ -521,10 +526,12 @@ async function checkRefusals(
   {
     cluster,
     trivet,
+    publish,
     broker,
   }: {
     readonly cluster: TestCluster;
     readonly trivet: (...args: readonly string[]) => Promise<string>;
+    readonly publish: () => Promise<unknown>;
     readonly broker: { readonly url: string; readonly ca: string };
   },
 ): Promise<void> {
@@ -547,4 +554,19 @@ async function checkRefusals(
     t.equal((await reportOf(await cluster.untilLed()))?.seen.fleet, before);
   }
   await t.rejects(trivet("fleet", "status"), /exit code 3.*0421 +degraded +refused/s);
+
+  const untilRefused = (names: string) =>
+    until(`the refused documents are "${names}"`, RETURN_MS, async () => {
+      const { problems = [] } = (await reportOf(await cluster.untilLed())) ?? {};
+      const refused = problems.filter(({ id }) => id === "a-document-is-refused");
+      return refused.map(({ subject }) => subject).join() === names || null;
+    });
+  await client.publishAsync(topics.fleet, "", { retain: true, qos: 1 });
+  await untilRefused("");
+  t.pass("a refusal ends when the message is deleted");
+  await client.publishAsync(topics.site, "junk", { qos: 1 });
+  await untilRefused("site");
+  await publish();
+  await untilRefused("");
+  t.pass("a refusal ends with the next document, also one of another name");
 }

@@ -26,6 +26,9 @@ import { DEADLINE_MS } from "../../harness/until.ts";
 /**
  * A healthy cluster gets each kind of problem in turn. The agent's own code builds the status and the report, and serves them to the real
  * commands and to the dashboard in a browser. The kinds come from the agent's table, so a new kind is tested as soon as it is added.
+ *
+ * The problems are injected, so this shows how the clients rate each kind, and not who finds it. Only `doctor` finds the kinds that need a
+ * look at the box from outside the agent: its settings, key files, kernel and multicast, and an agent that does not respond.
  */
 
 const RATINGS = {
@@ -79,6 +82,14 @@ t.test("every client agrees on the severity of every kind of problem", async (t)
     "--kubernetes",
     "off",
   ];
+
+  await t.test("doctor asks the agent that TRIVET_API names, as status does", async (t) => {
+    const { stdout } = await runTrivet(["doctor", "--json"], { env: { TRIVET_API: url } });
+    t.match(
+      JSON.parse(stdout).results.find(({ check }: { check: string }) => check === "agent"),
+      { result: "ok" },
+    );
+  });
 
   for (const id of PROBLEM_IDS)
     await t.test(id, async (t) => {

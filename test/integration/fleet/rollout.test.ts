@@ -467,7 +467,7 @@ t.test("trivet fleet status", async (t) => {
     "0004 | no uplink | applied | 1000 | - | 3 | 0.1.0 | - | 2026-12-24T08:14:20Z | The site is not responding.",
     "0003 | never seen | unknown | - | - | - | - | - | - | The broker has no report from this site.",
     "0008 | degraded | behind | 7 | - | 3 | 0.1.0 | - | now | The site does not have the published documents.",
-    "0009 | degraded | incomplete | 1000 | - | 3 | 0.1.0 | - | now | next broker unreachable: no route",
+    "0009 | degraded | incomplete | 1000 | - | 3 | 0.1.0 | - | now | The site cannot reach head office's next broker: no route",
     "0002 | degraded | applied | 1000 | - | 3 | 0.1.0 | - | now | n3 is unreachable (and 1 more)",
     "0001 | ok | applied | 1000 | - | 3 | 0.1.0 | - | now",
     "",

@@ -82,7 +82,7 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
     );
     await t.rejects(
       sh(first, "trivet status --wait fleet --timeout 20s"),
-      /broker on shop-1 unreachable/,
+      /shop-1 cannot reach head office's broker/,
       "it is a site now",
     );
     await t.rejects(

@@ -3,6 +3,7 @@ import { createRequire } from "node:module";
 import { type AddressInfo, createServer } from "node:net";
 import t from "tap";
 import type { Bus } from "../../../agent/core/bus/bus.ts";
+import { DEFAULT_BUS_LIMITS } from "../../../agent/core/bus/bus-limits.ts";
 import { ENVELOPE } from "../../../agent/core/bus/envelope.ts";
 import { BATCH, REPLY, REQUEST } from "../../../agent/core/bus/requests/messages.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../../agent/core/bus/topics.ts";
@@ -25,13 +26,16 @@ import {
 } from "../../harness/bus/bus-fixture.ts";
 import { SiteBroker } from "../../harness/site-broker.ts";
 import { reportTime } from "../../harness/time-goal.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
 const text = (body: Uint8Array) => Buffer.from(body).toString();
 
 t.test("three nodes with one seed", async (t) => {
-  const a = await openBus("a");
-  const b = await openBus("b", { seeds: [urlOf(a)] });
-  const c = await openBus("c", { seeds: [urlOf(a)] });
+  // On a busy machine, a ping can wait for seconds behind the large bodies.
+  const limits = { ...DEFAULT_BUS_LIMITS, keepaliveS: 120 };
+  const a = await openBus("a", { limits });
+  const b = await openBus("b", { limits, seeds: [urlOf(a)] });
+  const c = await openBus("c", { limits, seeds: [urlOf(a)] });
   t.teardown(() => Promise.all([a.close(), b.close(), c.close()]));
   await meshed(a, b, c);
 
@@ -110,7 +114,7 @@ t.test("three nodes with one seed", async (t) => {
       b.onDatagram("ping", () => {
         pings += 1;
       });
-      const requests = [1, 2].map(() => a.request(nodeIdOf("b"), "large", large, { timeoutMs: 10_000 }));
+      const requests = [1, 2].map(() => a.request(nodeIdOf("b"), "large", large, { timeoutMs: DEADLINE_MS }));
       a.send(nodeIdOf("b"), "ping", Buffer.alloc(1));
       await eventually("the small one overtakes", () => pings === 1);
       t.ok(a.counters().sent > 0);

@@ -41,7 +41,7 @@ function handOver(server: HttpServer, socket: Socket, kind: ListenerKind): void 
 
 /** Listens on a Unix socket. Rejects as `listenOnPath` does. */
 export function openSocket({ server, group }: ExtraListeners, path: string): Promise<void> {
-  // As on the main listener, allow a client to half-close the connection after its request and still wait for the response.
+  // `node:http` expects sockets that allow half-open connections, because it decides itself when to close them.
   const listener = group.add({ allowHalfOpen: true }, Infinity, (socket) =>
     handOver(server, socket, "socket"),
   );

@@ -74,7 +74,7 @@ export function parseDocument(path: string, text: string): FleetDocument {
   if ("rollout" in content)
     throw new UsageError(`${path}: only a rollout may set \`rollout\`. Start from trivet fleet get`);
   if (notes.length > 0)
-    throw new TrivetError("document-refused", `${path}: ${notes.join("; ")}. Nothing was published.`);
+    throw new TrivetError("document-refused", `Nothing was published. ${path}: ${notes.join("; ")}`);
   return content;
 }
 

@@ -140,7 +140,7 @@ function findSettingFault(setting: Setting<unknown>, value: unknown): string | n
   if (setting === SETTINGS.backupTo && typeof value === "string")
     return "has a secret, which the broker could read: encrypt the value with trivet fleet seal";
   if (value === null || setting.kind.parse(value) !== undefined) return null;
-  return `cannot be ${JSON.stringify(value)}: ${setting.kind.allowed}`;
+  return `cannot be ${setting.isSecret ? "this value" : JSON.stringify(value)}: ${setting.kind.allowed}`;
 }
 
 /** The desired configuration in a document or rule. Each field is a JSON Merge Patch (RFC 7396) on the earlier documents and rules. */

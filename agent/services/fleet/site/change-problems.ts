@@ -15,7 +15,7 @@ const WORDS = {
   "the-update-channel-has-expired": "expired",
   "an-app-is-unhealthy": "failed",
   "an-app-has-not-confirmed": "not confirmed",
-  "head-office-is-unreachable": "unreachable",
+  "head-office-is-unreachable": "cannot reach",
 } as const satisfies Partial<Record<ProblemId, string>>;
 export type ChangeProblemId = keyof typeof WORDS;
 
@@ -24,8 +24,11 @@ const REASON_LENGTH_MAX = 400;
 
 /** Returns a problem with a text such as `software/till on till-3 failed: REASON`. Pass `node` if it concerns only one box. */
 export function changeProblem(id: ChangeProblemId, subject: string, reason: string, node?: string): Problem {
-  const where = node ? ` on ${node}` : "";
-  return createProblem(id, subject, `${subject}${where} ${WORDS[id]}: ${reason.slice(0, REASON_LENGTH_MAX)}`);
+  const what =
+    id === "head-office-is-unreachable"
+      ? `${node ?? "The site"} ${WORDS[id]} head office's ${subject}`
+      : `${subject}${node ? ` on ${node}` : ""} ${WORDS[id]}`;
+  return createProblem(id, subject, `${what}: ${reason.slice(0, REASON_LENGTH_MAX)}`);
 }
 
 type HasId = Pick<Problem, "id">;

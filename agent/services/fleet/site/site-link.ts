@@ -235,6 +235,7 @@ export class SiteLink {
         // The new broker has delivered a document, so it is safe to switch.
         if (next !== null) void this.#moveTo(next);
       },
+      onDeleted: (name) => this.#noteFault(name, null),
       // If only the CA certificates change, switch as soon as the new connection is up, without waiting for a document. The old and the new
       // connection share a broker and a client id, so they would keep displacing each other.
       onConnected: () => {
@@ -290,8 +291,10 @@ export class SiteLink {
     const known = this.#site.readStore();
     if (known === null) return;
     const admission = admit(offered, known);
+    // A new document ends all earlier refusals, because a refused message may never be replaced. If it was a real document, head office
+    // sees that the site lacks it, and sends it again.
+    if (Object.keys(admission.documents).length > 0) this.#refused.clear();
     for (const [name, fault] of admission.faults) this.#noteFault(name, fault, offered[name]);
-    if (Object.keys(admission.documents).length > 0) this.#refused.delete(SOME_DOCUMENT);
     await this.#site.store(known, admission);
   }
 

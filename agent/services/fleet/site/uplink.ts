@@ -117,6 +117,8 @@ interface UplinkOptions extends Context {
   readonly onConnected?: () => void;
   /** Called with the latest documents from the broker. */
   readonly onDocuments: (documents: Documents) => void;
+  /** Called when a document's retained message is deleted from the broker. */
+  readonly onDeleted?: (name: keyof Documents) => void;
   /** Called when a message was dropped for exceeding the size limit of documents. */
   readonly onTooLarge: () => void;
   /** Called when the operator requests a report within `withinMs`. */
@@ -340,9 +342,10 @@ export class Uplink {
       if (!this.#settling.isSet) this.#settling.set(SETTLE_MS, () => this.#deliverDocuments());
       this.#onMessage(this.#topics[found.name], found.bytes);
     } else if (topic === fleet || topic === site) {
-      // Ignore an empty message instead of erasing the configuration, because the broker may simply have lost its data.
-      if (payload.length === 0) return;
-      this.#documents = { ...this.#documents, [topic === fleet ? "fleet" : "site"]: payload };
+      const name = topic === fleet ? "fleet" : "site";
+      // An empty message must not erase the configuration, because the broker may simply have lost its data.
+      if (payload.length === 0) this.#options.onDeleted?.(name);
+      else this.#documents = { ...this.#documents, [name]: payload };
       if (!this.#settling.isSet) this.#deliverDocuments();
     } else if (topic === online) {
       this.#hasEcho = true;

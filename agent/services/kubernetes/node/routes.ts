@@ -9,7 +9,7 @@ import type { SecretKeys } from "./secret-keys.ts";
 
 const ADDON_CHOICE = json(object({ name: literal(ADDON_NAMES), isEnabled: bool }));
 
-/** The HTTP routes behind `trivet addon` and `trivet key export` and `trivet key import`. They need no API server, so they can repair a broken Kubernetes. */
+/** The HTTP routes behind `trivet addon`, `key export` and `key import`. They need no API server, so they can repair a broken Kubernetes. */
 export function routesOf(
   {
     objects,
