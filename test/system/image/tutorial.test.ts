@@ -91,6 +91,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
     await type("fleet init");
     t.match(await type("server/install.sh"), "are running");
     await type("site create");
+    await type("fleet collect", (command) => `systemd-run --same-dir sh -c '${command}'`);
     await appendFile(office.pathOf(`${FLEET}/fleet.yaml`), blocks("yaml").join(""));
   });
 
@@ -139,7 +140,6 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
   });
 
   await step("head office gets every sale", async (t) => {
-    await type("fleet collect", (command) => `systemd-run --same-dir sh -c '${command}'`);
     const receipts = await eventually(
       "all sales arrive",
       async () => {
