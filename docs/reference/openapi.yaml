@@ -2792,6 +2792,7 @@ components:
         - too-few-nodes-vote
         - a-node-is-catching-up
         - a-node-is-stuck
+        - a-node-is-slow
         - a-log-is-full
         - a-node-has-no-cluster-key
         - nodes-use-different-keys
@@ -3148,6 +3149,12 @@ components:
               type: boolean
               enum:
                 - true
+            slow:
+              description: Present if the member is much slower than the other voters. `network` also covers a lack of CPU time.
+              type: string
+              enum:
+                - disk
+                - network
             isResting:
               description: True if the member gets fewer heartbeats because the cluster is idle.
               type: boolean

@@ -29,6 +29,20 @@ interface MemberStatus {
   readonly leader?: string;
 }
 
+/** Returns the arguments for a member with default settings. `initial` lists all members as `NAME=PEER-URL`, with commas between. */
+export function etcdArguments(
+  name: string,
+  directory: string,
+  { client, peer, initial }: Readonly<Record<"client" | "peer" | "initial", string>>,
+): readonly string[] {
+  return [
+    ...["--name", name, "--data-dir", join(directory, name)],
+    ...["--listen-client-urls", client, "--advertise-client-urls", client],
+    ...["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer],
+    ...["--initial-cluster", initial, "--logger", "zap", "--log-level", "error"],
+  ];
+}
+
 /** Three etcd members with default settings. */
 export class EtcdContender implements Contender {
   readonly name = "etcd";
@@ -44,12 +58,7 @@ export class EtcdContender implements Contender {
     const initial = peers.map((url, nth) => `e${nth + 1}=${url}`).join(",");
     const members = peers.map((peer, nth) => {
       const client = urls[nth] ?? "";
-      return new EtcdMember(client, [
-        ...["--name", `e${nth + 1}`, "--data-dir", join(directory, `e${nth + 1}`)],
-        ...["--listen-client-urls", client, "--advertise-client-urls", client],
-        ...["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer],
-        ...["--initial-cluster", initial, "--logger", "zap", "--log-level", "error"],
-      ]);
+      return new EtcdMember(client, etcdArguments(`e${nth + 1}`, directory, { client, peer, initial }));
     });
     const contender = new EtcdContender(directory, members, ports.slice(SIZE));
     try {

@@ -50,7 +50,7 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     script: "power-cuts.js",
   },
   leader: {
-    about: "the time until writes resume when the leader is killed or frozen",
+    about: "writes while the leader is killed, frozen or ill",
     script: "leader-loss.js",
     env: AS_SERVICE,
   },

@@ -1,9 +1,9 @@
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { check, Stuck } from "./checks/violation.ts";
-import { SimNetwork } from "./model/sim-network.ts";
+import { createCalmSite, isWhole } from "./model/calm-site.ts";
 import { SimRandom } from "./model/sim-random.ts";
-import { type Site, SiteBox } from "./model/site-box.ts";
-import { NOBODY, World } from "./model/world.ts";
+import type { Site, SiteBox } from "./model/site-box.ts";
+import { NOBODY } from "./model/world.ts";
 
 const FORMED_MS_MAX = 120_000;
 /** The longest that enough boxes may be up and connected without an acknowledged write. */
@@ -51,37 +51,18 @@ class AvailabilityRun {
   #faultsEndMs = 0;
 
   constructor(random: SimRandom, log: ((line: string) => void) | null) {
-    const world = new World();
-    const network = new SimNetwork(
-      world,
-      { random: random.fork(), copyRandom: random.fork() },
-      {
-        ...{ lossRate: 0, duplicateRate: 0, lateRate: 0, slowCopyRate: 0 },
-        ...{ delayMs: random.magnitude(0.2, 20), tailRate: 0, tailMs: 0 },
-        ...{ partitionEveryMs: 0, flapEveryMs: 0, falseHintEveryMs: 0, hintRate: 0 },
-      },
-    );
-    const count = random.pick([2, 3, 3, 3, 3, 3, 3, 4]);
-    const boxes: SiteBox[] = [];
     this.#random = random;
-    this.#site = {
-      ...{ world, network, boxes, random: random.fork() },
-      disk: {
-        ...{ syncMs: random.magnitude(0.5, 50), slowRate: 0, slowMs: 0 },
-        ...{ failedSyncRate: 0, failedWriteRate: 0, diesInCallRate: 0 },
-      },
-      nodeIds: Array.from({ length: count }, () => Buffer.from(random.bytes(16)).toString("hex")),
-      isFaultPhase: () => false,
+    this.#site = createCalmSite({
+      ...{ random, log, counts: [2, 3, 3, 3, 3, 3, 3, 4], syncMsMax: 50 },
       openingMs: () => (this.#clusterId === null ? 0 : random.magnitude(100, 40_000)),
       onDiscard: (box) =>
         check(
           this.#clusterId === null || box === this.#lost?.box,
           () => `box ${box.number} discards an intact replica`,
         ),
-      log: (box, text) => log?.(`${world.nowMs.toFixed(0).padStart(8)} box ${box} ${text}`),
-    };
-    for (const number of this.#site.nodeIds.keys()) boxes.push(new SiteBox(number, 1, this.#site));
-    const enough = count === 2 ? [boxes] : boxes.map((down) => boxes.filter((box) => box !== down));
+    });
+    const { boxes } = this.#site;
+    const enough = boxes.length === 2 ? [boxes] : boxes.map((down) => boxes.filter((box) => box !== down));
     this.#groups = enough.map((boxes) => ({ boxes, excusedMs: 0 }));
   }
 
@@ -97,7 +78,7 @@ class AvailabilityRun {
   #untilFormed(): void {
     const { world, boxes } = this.#site;
     if (world.nowMs > FORMED_MS_MAX) throw this.#stuck("the site has not formed");
-    if (!this.#isWhole) {
+    if (!isWhole(this.#site)) {
       world.at(POLL_MS, NOBODY, () => this.#untilFormed());
       return;
     }
@@ -107,17 +88,6 @@ class AvailabilityRun {
     this.#firstWriteMs = world.nowMs + (isBlank ? this.#random.between(0, FAULT_MS_MAX) : 0);
     this.#scheduleFaults();
     this.#watch();
-  }
-
-  /** True if every box is a reachable member, and the site has as many voters as it should. */
-  get #isWhole(): boolean {
-    const { boxes } = this.#site;
-    return boxes.every(({ process }) => {
-      const members = process?.status.members ?? [];
-      const voters = members.filter(({ role }) => role === "voter").length;
-      const isComplete = members.length === boxes.length && members.every(({ reachable }) => reachable);
-      return isComplete && voters === (boxes.length === 2 ? 1 : 3);
-    });
   }
 
   #scheduleFaults(): void {
@@ -186,7 +156,7 @@ class AvailabilityRun {
 
     const calmMs = world.nowMs - this.#faultsEndMs;
     if (calmMs > REPAIRED_MS_MAX) throw this.#stuck("the site has not repaired itself");
-    if (calmMs > OUTAGE_MS_MAX && this.#isWhole) world.end({ kind: "done", error: null });
+    if (calmMs > OUTAGE_MS_MAX && isWhole(this.#site)) world.end({ kind: "done", error: null });
     else world.at(POLL_MS, NOBODY, () => this.#watch());
   }
 

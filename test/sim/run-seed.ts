@@ -19,6 +19,7 @@ import { LeadershipSwing } from "./faults/leadership-swing.ts";
 import { SpaceChaos } from "./faults/space-chaos.ts";
 import { runFence } from "./fence-run.ts";
 import { runFounding } from "./founding-run.ts";
+import { runIllness } from "./illness-run.ts";
 import { Client, type KvHistory } from "./model/client.ts";
 import { KvClients } from "./model/kv-clients.ts";
 import type { SimEnvironment } from "./model/machine.ts";
@@ -54,13 +55,15 @@ const FAULT_PHASE_MS_MIN = 8_000;
 const FAULT_PHASE_MS_MAX = 60_000;
 
 /**
- * Runs one seed: the scenarios of founding, availability, the fence and updates, and then a cluster with a fault phase and a recovery
+ * Runs one seed: the scenarios of founding, availability, illness, the fence and updates, and then a cluster with a fault phase and a recovery
  * phase. The result depends only on the seed and on the code under test.
  */
 export async function runSeed(seed: number, log: RunLog | null): Promise<SeedResult> {
   const earlyError =
     (await runFounding(seed, log)) ??
     (await runAvailability(seed, log)) ??
+    // This scenario takes as long as the rest of a seed together.
+    (seed % 3 === 0 ? await runIllness(seed, log) : null) ??
     (await runFence(seed, log)) ??
     (await runTurns(seed, log));
   const random = new SimRandom(seed);

@@ -165,6 +165,7 @@ function listProblems(
     ...health.problems,
     ...input.nodeProblems,
     ...announced,
+    ...findSlow(input, members),
     ...findStrangers(input, health, members),
     ...(input.keys.isProvisional ? [createProblem("a-node-has-no-cluster-key", "cluster", NO_KEY)] : []),
     ...input.serviceProblems,
@@ -184,6 +185,19 @@ function findUnreachable(input: StatusInput, members: readonly MemberStatus[]): 
     const awayMs = absenceMs(input, node.nodeId);
     const since = awayMs < 1_000 ? "" : ` (for ${describeTime(awayMs)})`;
     return createProblem("a-node-is-unreachable", nameOf(node), `${nameOf(node)} is unreachable${since}.`);
+  });
+}
+
+/** Finds the voters that the leader measures as much slower than the others. */
+function findSlow(input: StatusInput, members: readonly MemberStatus[]): readonly Problem[] {
+  const announced = Object(announcedByLeader(input.replica, input.peers, "slow"));
+  return members.flatMap((member) => {
+    const [cause, name] = [member.replication?.slow ?? announced[member.memberId], nameOf(member)];
+    // A full disk or a stuck database delays a node's writes too, and the node names that cause itself.
+    if (!cause || !member.reachable || !mayStandIn(problemsAt(input, member.nodeId))) return [];
+    return cause === "disk"
+      ? createProblem("a-disk-is-slow", name, `${name} has a much slower disk than the other voters.`)
+      : createProblem("a-node-is-slow", name, `${name} responds much more slowly than the other voters.`);
   });
 }
 
@@ -315,8 +329,16 @@ function peerName({ nodeId, presence }: Peer): string {
 function isSilentAtLeader(replica: ReplicaStatus, peers: StatusInput["peers"], memberId: string): boolean {
   if (replica.peers !== null)
     return replica.peers.some(({ member, isSilent }) => member === memberId && isSilent);
-  const announced = replica.leader && peers.get(nodeIdOf(replica.leader))?.presence?.extra?.["silent"];
+  const announced = announcedByLeader(replica, peers, "silent");
   return Array.isArray(announced) && announced.includes(memberId);
+}
+
+function announcedByLeader(
+  replica: ReplicaStatus | null,
+  peers: StatusInput["peers"],
+  field: "silent" | "slow",
+): unknown {
+  return replica?.leader ? peers.get(nodeIdOf(replica.leader))?.presence?.extra?.[field] : undefined;
 }
 
 function membersStatus(input: StatusInput): readonly MemberStatus[] {
@@ -361,13 +383,14 @@ function membersStatus(input: StatusInput): readonly MemberStatus[] {
 function replicationStatus({ peers }: ReplicaStatus, memberId: string): MemberStatus["replication"] {
   const peer = peers?.find(({ member }) => member === memberId);
   if (peer === undefined) return null;
-  const { match: matchIndex, state, isActive, isLate, isSilent, isResting, rttMs } = peer;
+  const { match: matchIndex, state, isActive, isLate, isSilent, isResting, rttMs, slowness } = peer;
   return {
     matchIndex,
     state,
     isActive,
     ...(isLate && { isLate }),
     ...(isSilent && { isSilent }),
+    ...(slowness?.isLasting && { slow: slowness.cause }),
     isResting,
     rttMs: rttMs === null ? null : Math.round(rttMs * 10) / 10,
   };

@@ -69,6 +69,9 @@ export function buildPresence(
   const problems = [...new Set(nodeProblems.map(({ id }) => id))];
   const { placement, cluster, isAbsent = false, keys, banned = [], founding, services } = announced;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
+  const slow = members.flatMap(({ memberId, replication }) =>
+    replication?.slow ? [[memberId, replication.slow]] : [],
+  );
   const extra = {
     ...services,
     format: FORMAT,
@@ -77,6 +80,7 @@ export function buildPresence(
     ...(node.etcd && { etcd: node.etcd }),
     ...(problems.length > 0 && { problems }),
     ...(silent.length > 0 && { silent }),
+    ...(slow.length > 0 && { slow: Object.fromEntries(slow) }),
     ...(placement && { placement }),
     ...(cluster && { cluster }),
     ...(keys && { keys }),

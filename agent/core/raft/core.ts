@@ -17,6 +17,9 @@ import type {
   RaftLimits,
 } from "./types.ts";
 
+/** See `Core.recentWriteMs`. */
+const WRITE_TIMES_VALID_MS = 60_000;
+
 export interface RaftOptions {
   readonly id: MemberId;
   /** The configured timing. `Pace` adjusts it to measured latencies. */
@@ -153,6 +156,22 @@ export class Core {
     return this.#hangsMs(0);
   }
 
+  /** How long a write usually takes, or how long one has been stalled. 0 on a disk that has been idle for long, whose speed is unknown. */
+  get recentWriteMs(): number {
+    const { typicalMs, sampledMs } = this.pace.writes;
+    const stalledMs = this.nowMs >= this.diskHangsMs ? this.#pendingMs : 0;
+    return Math.floor(Math.max(stalledMs, this.nowMs - sampledMs < WRITE_TIMES_VALID_MS ? typicalMs : 0));
+  }
+
+  /** A pessimistic estimate of how long a write takes. */
+  get worstWriteMs(): number {
+    return Math.ceil(Math.max(this.pace.writes.worstMs, this.#pendingMs));
+  }
+
+  get #pendingMs(): number {
+    return Math.max(0, this.nowMs - this.#durability.oldestIssuedMs(0));
+  }
+
   #hangsMs(sequence: number): number {
     return this.#durability.oldestIssuedMs(sequence) + 2 * this.timing.electionMs;
   }
@@ -174,9 +193,9 @@ export class Core {
     return index > this.#commit && votersOf(previous).has(this.id);
   }
 
-  /** Returns a random election timeout in [T, 2T) (Raft 5.2). */
+  /** Returns a random election timeout in [T, 2T) (Raft 5.2). A slow member waits twice as long, so that it wins only if no other can. */
   drawElectionMs(baseMs = this.timing.electionMs): number {
-    return baseMs * (1 + this.#random());
+    return baseMs * (1 + this.#random()) * (this.pace.isSlow ? 2 : 1);
   }
 
   enterTerm(term: number): void {
@@ -308,7 +327,7 @@ export class Core {
 
   /** Records that the writes up to `sequence` are durable. */
   writesDurable(sequence: number): void {
-    for (const issuedMs of this.#durability.done(sequence)) this.pace.wrote(this.nowMs - issuedMs);
+    for (const issuedMs of this.#durability.done(sequence)) this.pace.writes.wrote(issuedMs, this.nowMs);
     this.outbox.writesDurable(sequence);
   }
 

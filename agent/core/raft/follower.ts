@@ -3,6 +3,7 @@ import type { Core } from "./core.ts";
 import type { AppendRequest, HeartbeatRequest, LeaderMessage, Message, SnapshotRequest } from "./messages.ts";
 import { PAUSE_MS_MAX } from "./pace.ts";
 import type { Role, Transitions } from "./role.ts";
+import { Pings } from "./slow-voters.ts";
 import type { Entry, LogPosition, MemberId } from "./types.ts";
 
 /** Accepts the leader's entries, and campaigns if the leader is silent for an election timeout (Raft 5.2). */
@@ -14,6 +15,8 @@ export class Follower implements Role {
   /** The leader counts as silent from this time on: the time of its last sign of life, plus any agreed pause in heartbeats. */
   #silentFromMs: number;
   #deadlineMs: number;
+  /** Null unless the leader asks for pings. */
+  #pings: Pings | null = null;
 
   constructor(core: Core, transitions: Transitions, leader: MemberId | null) {
     this.#core = core;
@@ -32,10 +35,15 @@ export class Follower implements Role {
   }
 
   get deadlineMs(): number {
-    return this.#deadlineMs;
+    return Math.min(this.#deadlineMs, this.#pings?.deadlineMs ?? Number.POSITIVE_INFINITY);
   }
 
   tick(): void {
+    if (this.#core.nowMs < this.#deadlineMs) {
+      this.#pings?.send();
+      return;
+    }
+    this.#pings = null;
     this.#postpone();
     // Forget the leader even if this member may not campaign, because a member that has a leader grants no new vote in the same term.
     this.#leader = null;
@@ -77,6 +85,9 @@ export class Follower implements Role {
         this.#heard(message);
         this.#considerSnapshot(message);
         return;
+      case "ping-response":
+        this.#pings?.responded(message);
+        return;
       case "timeout-now":
         // Do not campaign with a stalled disk. The vote requests would go out much later, and depose whichever member leads by then.
         if (this.#core.isVoter && this.#core.mayCampaign) this.#transitions.becomeCandidate(true);
@@ -94,9 +105,21 @@ export class Follower implements Role {
     this.#assertKept(message.commit);
     this.#core.commitTo(message.commit);
     if (message.isForked) this.#core.forkedTerm = message.term;
-    this.#core.pace.follow(message.electionMs);
-    const response = { kind: "heartbeat-response", from: id, to, term, readContext, sentMs } as const;
-    outbox.sendAfterHardState(isResting ? { ...response, isResting } : response);
+    this.#core.pace.follow(message);
+    this.#pings =
+      message.wantsPings && this.#core.isVoter ? (this.#pings ?? new Pings(this.#core, to)) : null;
+    const [withoutLeader, writeMs] = [this.#pings?.latency, this.#core.recentWriteMs];
+    outbox.sendAfterHardState({
+      kind: "heartbeat-response",
+      from: id,
+      to,
+      term,
+      readContext,
+      sentMs,
+      ...(isResting && { isResting }),
+      ...(writeMs > 0 && { writeMs }),
+      ...(withoutLeader && { withoutLeader }),
+    });
   }
 
   /**

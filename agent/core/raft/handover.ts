@@ -7,7 +7,7 @@ import type { MemberId } from "./types.ts";
  * then asks the target to campaign immediately.
  *
  * If the transfer has not succeeded after an election timeout, the leader accepts proposals again. But a leader that is no longer a voter,
- * or whose disk is stalled, steps down instead.
+ * or that is slow or whose disk is stalled, steps down instead.
  */
 export class Handover {
   readonly #core: Core;
@@ -54,8 +54,8 @@ export class Handover {
   }
 
   /** Starts a transfer, or continues the running one, and makes it final (see `isFinal`). Returns false if there is no other voter. */
-  beginFinal(): boolean {
-    this.#isFinal = this.isOn || this.begin(null);
+  beginFinal(to: MemberId | null = null): boolean {
+    this.#isFinal = this.isOn || this.begin(to);
     return this.#isFinal;
   }
 

@@ -8,6 +8,7 @@ import { PauseSchedule } from "./pace.ts";
 import { type PeerStatus, Peers, Replicator } from "./peers.ts";
 import type { Reads } from "./reads.ts";
 import type { Role, Transitions } from "./role.ts";
+import { SlowVoters } from "./slow-voters.ts";
 import type { Configuration, Entry, MemberId } from "./types.ts";
 
 /** The leader announces a new commit index within this time, even if it has nothing else to send. */
@@ -41,6 +42,7 @@ export class Leader implements Role {
   readonly #peers: Peers;
   readonly #replicator: Replicator;
   readonly #handover: Handover;
+  readonly #slow: SlowVoters;
   /** The index of the first entry of this term. Committing it also commits all earlier entries (Raft 5.4.2). */
   readonly #firstIndex: number;
   /** The size of this term's uncommitted entries. */
@@ -67,6 +69,7 @@ export class Leader implements Role {
     this.#peers = new Peers(core);
     this.#replicator = new Replicator(core, this.#peers);
     this.#handover = new Handover(core, this.#peers);
+    this.#slow = new SlowVoters(core, this.#peers);
     this.#heartbeatMs = core.nowMs;
     this.#committedMs = core.nowMs;
     this.#checkQuorumMs = core.nowMs + core.timing.electionMs;
@@ -84,6 +87,11 @@ export class Leader implements Role {
 
   get isTransferring(): boolean {
     return this.#handover.isOn;
+  }
+
+  /** True if the other voters would be much faster without this leader. See `SlowVoters`. */
+  get isSlow(): boolean {
+    return this.#slow.isLeaderSlow;
   }
 
   get uncommittedBytes(): number {
@@ -129,6 +137,11 @@ export class Leader implements Role {
     return this.#handover.begin(to);
   }
 
+  /** Like `transferTo`, but steps down even if the transfer fails. */
+  resign(to: MemberId): void {
+    this.#handover.beginFinal(to);
+  }
+
   wake(member: MemberId): void {
     this.#peers.find(member)?.quiescence.end(this.#core.nowMs);
   }
@@ -160,7 +173,7 @@ export class Leader implements Role {
       // Check commits and reads again, because a configuration change may have turned the responses already received into a quorum.
       this.#maybeCommit();
       this.#confirmReads();
-      this.#sendHeartbeats();
+      this.#sendHeartbeats(Math.max(this.#heartbeatMs, this.#restEndMs));
     }
   }
 
@@ -224,11 +237,14 @@ export class Leader implements Role {
     progress.rejected(index, log.lastIndexWithin(hint.index, hint.term));
   }
 
-  #stepHeartbeatResponse({ from, readContext, sentMs, isResting = false }: HeartbeatResponse): void {
+  #stepHeartbeatResponse(response: HeartbeatResponse): void {
+    const { from, readContext, sentMs, isResting = false, writeMs = 0, withoutLeader } = response;
     const progress = this.#peers.find(from);
     if (progress === undefined) return;
     progress.heardMs = this.#core.nowMs;
-    progress.echoed(sentMs, this.#core.nowMs);
+    progress.roundTrips.echoed(sentMs, this.#core.nowMs);
+    progress.writeMs = writeMs;
+    if (withoutLeader) this.#slow.reported(from, withoutLeader);
     progress.quiescence.responded(sentMs, isResting);
     this.#replicator.maybeRetry(from, progress);
     progress.confirmedRead(readContext);
@@ -285,12 +301,18 @@ export class Leader implements Role {
     }
   }
 
-  #sendHeartbeats(): void {
+  #sendHeartbeats(dueMs = this.#core.nowMs): void {
     this.#release();
     this.#peers.forgetDeparted();
     this.#pauseEndMs = this.#possiblePauseEndMs;
     if (this.#pauseEndMs === null) this.#peers.endPauses();
-    this.#replicator.sendHeartbeats(this.#reads.context, this.#pauseEndMs);
+    this.#slow.update();
+    this.#replicator.sendHeartbeats({
+      readContext: this.#reads.context,
+      pauseEndMs: this.#pauseEndMs,
+      dueMs,
+      wantsPings: this.#slow.wantsPings,
+    });
     this.#heartbeatMs = this.#core.nowMs + this.#core.timing.heartbeatMs;
   }
 
@@ -323,8 +345,12 @@ export class Leader implements Role {
 
   /** The time at which the next heartbeat or quorum check is due. Both are postponed while heartbeats to all peers are paused. */
   get #routineMs(): number {
-    const pauseEndMs = this.#pauseEndMs === null ? 0 : Math.min(this.#pauseEndMs, this.#peers.pauseEndMs);
-    return Math.max(pauseEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));
+    return Math.max(this.#restEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));
+  }
+
+  /** The time until which heartbeats to all peers are paused. It is in the past if any peer expects one. */
+  get #restEndMs(): number {
+    return this.#pauseEndMs === null ? 0 : Math.min(this.#pauseEndMs, this.#peers.pauseEndMs);
   }
 
   /** The end of the heartbeat pause to offer. Null if the leader is busy, has uncommitted entries or is transferring leadership. */

@@ -78,6 +78,10 @@ export interface HeartbeatRequest extends Header {
   readonly isForked: boolean;
   /** Set if an idle leader offers to pause its heartbeats for this long. The follower may agree or not. See `Quiescence`. */
   readonly pauseMs?: number;
+  /** True if the follower is much slower than the other voters. See `SlowVoters`. */
+  readonly isSlow?: boolean;
+  /** True if the leader needs to know how fast the other voters are without it. */
+  readonly wantsPings?: boolean;
 }
 
 export interface HeartbeatResponse extends Header {
@@ -87,6 +91,30 @@ export interface HeartbeatResponse extends Header {
   readonly sentMs: number;
   /** The sender agrees to the pause that the request offers. */
   readonly isResting?: boolean;
+  /** See `Core.recentWriteMs`. Absent if it is 0. */
+  readonly writeMs?: number;
+  /** The answer to `wantsPings`, once the sender has one. */
+  readonly withoutLeader?: QuorumLatency;
+}
+
+/** How long a follower takes to reach a quorum that excludes the leader. */
+export interface QuorumLatency {
+  readonly ms: number;
+  readonly hasEnoughSamples: boolean;
+}
+
+/** Measures the latency between two followers. See `SlowVoters`. */
+export interface PingRequest extends Header {
+  readonly kind: "ping-request";
+  /** The send time in whole milliseconds on the sender's clock. The response echoes it. */
+  readonly sentMs: number;
+}
+
+export interface PingResponse extends Header {
+  readonly kind: "ping-response";
+  readonly sentMs: number;
+  /** See `Core.worstWriteMs`. */
+  readonly writeMs: number;
 }
 
 /**
@@ -114,6 +142,8 @@ export type Message =
   | AppendResponse
   | HeartbeatRequest
   | HeartbeatResponse
+  | PingRequest
+  | PingResponse
   | SnapshotRequest
   | TimeoutNow;
 

@@ -1,3 +1,6 @@
+import { WriteTimes } from "./latency.ts";
+import type { HeartbeatRequest } from "./messages.ts";
+
 export interface Timing {
   readonly heartbeatMs: number;
   /** The base election timeout T. Each actual timeout is drawn from [T, 2T). */
@@ -25,21 +28,24 @@ const ELECTION_PER_MEASURED = 10;
  */
 const GROWTH_MAX = 1.25;
 
-/** Disk latency is the median of this many recent writes, so that a single stall of an SD card does not slow the cluster for long. */
-const WRITES_KEPT = 15;
+/** See `Pace.isUnderSuspicion`. */
+const SUSPICION_MS = 300_000;
 
 /**
- * Adapts the election timeout to the speed of the network and the disk.
+ * Adapts the election timeout to the speed of the network and the disks.
  *
- *     effective T = max(configured, 10 x round trip, 10 x write, announced by the leader), at most electionMaxMs
+ *     leader:    T = 10 x min(its own latency, the latency of a quorum without it)
+ *     follower:  T = max(10 x its own write time, the leader's T)
  *
- * The heartbeat interval scales in proportion.
+ * So one slow box never raises the timeout of others that could do without it (see `SlowVoters`). T stays between the configured value and
+ * `electionMaxMs`, and the heartbeat interval scales in proportion.
  */
 export class Pace {
+  readonly writes = new WriteTimes();
   readonly #configured: Timing;
-  readonly #writesMs: number[] = [];
-  #announcedMs = 0;
   #timing: Timing;
+  #isSlow = false;
+  #suspicionEndMs = Number.NEGATIVE_INFINITY;
 
   constructor(configured: Timing) {
     this.#configured = configured;
@@ -50,50 +56,63 @@ export class Pace {
     return this.#timing;
   }
 
-  /** Records that a write took `ms` from being issued to being durable. */
-  wrote(ms: number): void {
-    this.#writesMs.push(ms);
-    if (this.#writesMs.length > WRITES_KEPT) this.#writesMs.shift();
+  /** The highest latency that the configured election timeout allows for. */
+  get normalMsMax(): number {
+    return this.#configured.electionMs / ELECTION_PER_MEASURED;
   }
 
-  /** Adopts the election timeout that the leader has announced. */
-  follow(announcedMs: number): void {
-    this.#announcedMs = announcedMs;
-    this.#set(this.#limit(this.#neededMs(this.#announcedMs)));
+  /** True if this member is known to be much slower than the other voters. */
+  get isSlow(): boolean {
+    return this.#isSlow;
+  }
+
+  /**
+   * True for a while after this member was slow as the leader, unless the next leader finds it slow too. The cause may then have been the
+   * leader's work itself, which slows down whichever member leads. This member therefore helps no other leader to resign, or leadership
+   * would go round in circles.
+   */
+  isUnderSuspicion(nowMs: number): boolean {
+    return nowMs < this.#suspicionEndMs;
+  }
+
+  /** Call when this member stops leading while it is slow. */
+  resigned(nowMs: number): void {
+    this.#isSlow = true;
+    this.#suspicionEndMs = nowMs + SUSPICION_MS;
+  }
+
+  /** Adopts the election timeout that the leader has announced, and the leader's verdict on this member. */
+  follow({ electionMs, isSlow = false }: Pick<HeartbeatRequest, "electionMs" | "isSlow">): void {
+    this.#isSlow = isSlow;
+    if (isSlow) this.#suspicionEndMs = Number.NEGATIVE_INFINITY;
+    this.#set(Math.max(electionMs, ELECTION_PER_MEASURED * this.writes.typicalMs));
   }
 
   /** Doubles the election timeout. Call when a vote arrives too late. Without a leader, late votes are the only sign of a slow network. */
   backOff(): void {
-    this.#set(this.#limit(2 * this.#timing.electionMs));
+    this.#set(2 * this.#timing.electionMs);
   }
 
-  /** Updates a leader's timing. Call before sending heartbeats. `rttMs` is the round-trip time to a quorum, or null if unknown. */
-  lead(rttMs: number | null): void {
+  /**
+   * Updates a leader's timing. Call before sending heartbeats. `rttMs` is the round-trip time to a quorum, and `withoutLeaderMs` is the
+   * latency of a quorum without this member. Pass null for a figure that is unknown, which keeps it from changing the timeout.
+   */
+  lead(rttMs: number | null, withoutLeaderMs: number | null): void {
     const { electionMs } = this.#timing;
-    const neededMs = this.#neededMs(rttMs === null ? electionMs : ELECTION_PER_MEASURED * rttMs);
-    this.#set(this.#limit(Math.min(neededMs, electionMs * GROWTH_MAX)));
+    const timeoutFor = (ms: number | null): number => (ms === null ? electionMs : ELECTION_PER_MEASURED * ms);
+    const ownMs = Math.max(timeoutFor(rttMs), timeoutFor(this.writes.typicalMs));
+    this.#set(Math.min(ownMs, timeoutFor(withoutLeaderMs), electionMs * GROWTH_MAX));
   }
 
-  #neededMs(otherMs: number): number {
-    return Math.max(this.#configured.electionMs, ELECTION_PER_MEASURED * median(this.#writesMs), otherMs);
-  }
-
-  #limit(electionMs: number): number {
-    return Math.max(this.#configured.electionMs, Math.min(electionMs, this.#configured.electionMaxMs));
-  }
-
-  #set(electionMs: number): void {
-    const { heartbeatMs, electionMs: configuredMs } = this.#configured;
+  #set(wantedMs: number): void {
+    const { heartbeatMs, electionMs: configuredMs, electionMaxMs } = this.#configured;
+    const electionMs = Math.max(configuredMs, Math.min(wantedMs, electionMaxMs));
     this.#timing = {
       ...this.#configured,
       electionMs,
       heartbeatMs: heartbeatMs * (electionMs / configuredMs),
     };
   }
-}
-
-function median(values: readonly number[]): number {
-  return [...values].sort((a, b) => a - b)[Math.floor(values.length / 2)] ?? 0;
 }
 
 /** The longest pause that a follower accepts. */

@@ -1,8 +1,8 @@
 import { invariant } from "../../platform/invariant.ts";
 import type { Core } from "./core.ts";
 import { entryBytes } from "./entry-log.ts";
-import { Progress, type ProgressState } from "./progress.ts";
-import { hasQuorum, membersOf, quorumWatermark, votersOf } from "./quorum.ts";
+import { Progress, type ProgressState, type Slowness } from "./progress.ts";
+import { hasQuorum, membersOf, quorumLatency, quorumWatermark, votersOf } from "./quorum.ts";
 import type { MemberId } from "./types.ts";
 
 /** A peer counts as silent after this many election timeouts without a response. Load alone never causes such a long delay. */
@@ -24,7 +24,10 @@ export interface PeerStatus {
   readonly isSilent?: true;
   /** The peer has agreed to a pause that has not ended yet. */
   readonly isResting: boolean;
+  /** See `RoundTrips.typicalMs`. */
   readonly rttMs: number | null;
+  /** Set if the peer is much slower than the other voters. */
+  readonly slowness?: Slowness;
 }
 
 /**
@@ -121,14 +124,13 @@ export class Peers {
     );
   }
 
-  /** Returns the round-trip time within which a quorum responds, or null if unknown. Slower members do not delay commits. */
-  quorumRttMs(): number | null {
-    const slownessMs = -quorumWatermark(this.#core.configuration, (voter) => {
+  /** Returns the round-trip time within which a quorum responds, or null if unknown. See `RoundTrips` for the two kinds. */
+  quorumRttMs(kind: "typicalMs" | "worstMs"): number | null {
+    const rttMs = quorumLatency(this.#core.configuration, (voter) => {
       if (voter === this.#core.id) return 0;
-      const { rttMs } = this.of(voter);
-      return rttMs === null || !this.isActive(voter) ? Number.NEGATIVE_INFINITY : -rttMs;
+      return (this.isActive(voter) ? this.of(voter).roundTrips[kind] : null) ?? Number.POSITIVE_INFINITY;
     });
-    return Number.isFinite(slownessMs) ? slownessMs : null;
+    return Number.isFinite(rttMs) ? rttMs : null;
   }
 
   /** Whether `member` has responded within the last `timeouts` election timeouts, not counting an agreed pause. */
@@ -152,19 +154,21 @@ export class Peers {
   /** Returns the voters that could take over as leader, best first. In a joint configuration, only the new voter set counts. */
   successors(): readonly MemberId[] {
     const { configuration, id } = this.#core;
-    const rank = (voter: MemberId) => (this.isActive(voter) ? this.of(voter).match : -1);
+    const rank = (voter: MemberId) =>
+      !this.isActive(voter) ? -2 : this.of(voter).slowness ? -1 : this.of(voter).match;
     return configuration.voters.filter((voter) => voter !== id).sort((a, b) => rank(b) - rank(a));
   }
 
   status(): readonly PeerStatus[] {
     return [...this.others()]
       .filter(([member]) => !this.#departing.has(member))
-      .map(([member, { match, next, state, rttMs, quiescence }]) => {
+      .map(([member, { match, next, state, roundTrips, quiescence, slowness }]) => {
         const isResting = this.#core.nowMs < quiescence.endMs;
         const silence = !this.isActive(member, SILENT_TIMEOUTS) && { isSilent: true as const };
         const delay = !this.isActive(member, LATE_TIMEOUTS) && { isLate: true as const };
-        const isActive = this.isActive(member);
-        return { member, match, next, state, rttMs, isActive, isResting, ...delay, ...silence };
+        const [isActive, rttMs] = [this.isActive(member), roundTrips.typicalMs];
+        const signs = { ...delay, ...silence, ...(slowness && { slowness }) };
+        return { member, match, next, state, rttMs, isActive, isResting, ...signs };
       });
   }
 
@@ -176,6 +180,15 @@ export class Peers {
     if (this.#progress.has(member)) return;
     this.#progress.set(member, new Progress({ next, nowMs: this.#core.nowMs, limits: this.#core.limits }));
   }
+}
+
+interface Heartbeats {
+  readonly readContext: number;
+  /** The end of the pause to offer to the peers that have the whole log, or null. */
+  readonly pauseEndMs: number | null;
+  /** The time at which these heartbeats should have been sent. */
+  readonly dueMs: number;
+  readonly wantsPings: boolean;
 }
 
 /** Sends the leader's requests to its peers: appends, heartbeats and snapshot requests. */
@@ -195,18 +208,26 @@ export class Replicator {
     }
   }
 
-  /** Sends a heartbeat to every peer that is not paused. Peers that have the whole log are also offered a pause until `pauseEndMs`. */
-  sendHeartbeats(readContext: number, pauseEndMs: number | null): void {
+  /** Sends a heartbeat to every peer that is not paused. */
+  sendHeartbeats({ readContext, pauseEndMs, dueMs, wantsPings }: Heartbeats): void {
     const { id, term, commit, outbox, nowMs, pace, log } = this.#core;
-    pace.lead(this.#peers.quorumRttMs());
-    const header = { kind: "heartbeat-request", from: id, term, readContext } as const;
     const [sentMs, electionMs] = [Math.floor(nowMs), Math.ceil(pace.timing.electionMs)];
-    for (const [to, { match, state, quiescence }] of this.#peers.others()) {
+    const header = { kind: "heartbeat-request", from: id, term, readContext, sentMs, electionMs } as const;
+    for (const [to, { match, state, quiescence, roundTrips, slowness }] of this.#peers.others()) {
       if (nowMs < quiescence.endMs) continue;
-      const isForked = state === "forked";
-      const heartbeat = { to, commit: Math.min(commit, match), sentMs, electionMs, isForked, ...header };
-      const offered = quiescence.sent(sentMs, match === log.lastIndex ? pauseEndMs : null);
-      outbox.send(offered === null ? heartbeat : { ...heartbeat, pauseMs: offered - sentMs });
+      roundTrips.sent(sentMs, pace.timing.heartbeatMs, dueMs);
+      // A slow peer gets no pause, so that its recovery shows soon.
+      const isSlow = slowness !== null;
+      const offered = quiescence.sent(sentMs, match === log.lastIndex && !isSlow ? pauseEndMs : null);
+      outbox.send({
+        to,
+        commit: Math.min(commit, match),
+        isForked: state === "forked",
+        ...header,
+        ...(offered !== null && { pauseMs: offered - sentMs }),
+        ...(isSlow && { isSlow }),
+        ...(wantsPings && { wantsPings }),
+      });
     }
   }
 

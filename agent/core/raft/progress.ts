@@ -1,14 +1,22 @@
 import { invariant } from "../../platform/invariant.ts";
+import { RoundTrips } from "./latency.ts";
 import { Quiescence } from "./pace.ts";
 import type { RaftLimits } from "./types.ts";
-
-/** The weight of a new sample in the smoothed round-trip time, as in TCP (RFC 6298). */
-const RTT_GAIN = 1 / 8;
 
 interface ProgressOptions {
   readonly next: number;
   readonly nowMs: number;
   readonly limits: Pick<RaftLimits, "inFlightMessagesMax" | "inFlightBytesMax">;
+}
+
+export interface Slowness {
+  /** `network` also covers a lack of CPU time, which looks the same from outside. */
+  readonly cause: "disk" | "network";
+  /** When the peer was first and last found slow. */
+  readonly sinceMs: number;
+  readonly lastMs: number;
+  /** True once it has been slow for long enough to be reported. */
+  readonly isLasting: boolean;
 }
 
 export type ProgressState = "probe" | "replicate" | "snapshot" | "forked";
@@ -36,10 +44,12 @@ export class Progress {
   #inFlightBytes = 0;
   #readContext = 0;
   #retriedMs: number;
-  #rttMs: number | null = null;
-  /** The send time of the newest heartbeat that this peer has responded to. */
-  #echoedMs = 0;
   heardMs: number;
+  /** The write time that the peer has last reported. */
+  writeMs = 0;
+  /** Set by `SlowVoters` while the peer is much slower than the other voters. */
+  slowness: Slowness | null = null;
+  readonly roundTrips = new RoundTrips();
   readonly quiescence = new Quiescence();
 
   constructor(options: ProgressOptions) {
@@ -65,11 +75,6 @@ export class Progress {
   /** The newest read round that this peer has confirmed. */
   get readContext(): number {
     return this.#readContext;
-  }
-
-  /** The smoothed round-trip time of heartbeats, or null before the first response. */
-  get rttMs(): number | null {
-    return this.#rttMs;
   }
 
   get canSend(): boolean {
@@ -160,14 +165,6 @@ export class Progress {
   /** Records that the peer confirmed read round `context`. Round numbers only increase, so an old response cannot confirm a newer round. */
   confirmedRead(context: number): void {
     this.#readContext = Math.max(this.#readContext, context);
-  }
-
-  /** Takes a round-trip sample from the response to the heartbeat sent at `sentMs`. Ignores duplicate and reordered responses. */
-  echoed(sentMs: number, nowMs: number): void {
-    if (sentMs <= this.#echoedMs || sentMs > nowMs) return;
-    this.#echoedMs = sentMs;
-    const rttMs = nowMs - sentMs;
-    this.#rttMs = this.#rttMs === null ? rttMs : this.#rttMs + RTT_GAIN * (rttMs - this.#rttMs);
   }
 
   #restart(state: ProgressState, next: number): void {

@@ -40,6 +40,11 @@ export function quorumWatermark(
   );
 }
 
+/** Returns the time within which a quorum responds, where `latencyMs` gives each voter's time. Slower voters do not delay a quorum. */
+export function quorumLatency(configuration: Configuration, latencyMs: (member: MemberId) => number): number {
+  return -quorumWatermark(configuration, (voter) => -latencyMs(voter));
+}
+
 /** Returns the voter sets that each need a majority. `voters` is returned even if empty, so that having no voters means no quorum. */
 function decidingSets(configuration: Configuration): readonly (readonly MemberId[])[] {
   return configuration.outgoing.length > 0

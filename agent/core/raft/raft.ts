@@ -149,6 +149,11 @@ export class Raft {
     return this.#roles.leader?.isTransferring ?? false;
   }
 
+  /** True if this member leads, and the other voters would be much faster without it. The caller should then `resign`. */
+  get isSlowLeader(): boolean {
+    return this.#roles.leader?.isSlow ?? false;
+  }
+
   /** All other members, including learners. Null unless this member is the leader. */
   get peers(): readonly PeerStatus[] | null {
     return this.#roles.leader?.peers ?? null;
@@ -217,6 +222,11 @@ export class Raft {
   /** Transfers leadership to `to`, or to the best voter. Returns false if this member is not the leader or there is no valid target. */
   transferLeadership(to: MemberId | null = null): boolean {
     return this.#roles.leader?.transferTo(to) ?? false;
+  }
+
+  /** Transfers leadership to `to`, and steps down even if that fails. Does nothing unless this member leads and `to` is another voter. */
+  resign(to: MemberId): void {
+    this.#roles.leader?.resign(to);
   }
 
   /**

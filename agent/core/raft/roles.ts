@@ -2,7 +2,13 @@ import { Campaign } from "./campaign.ts";
 import type { Core } from "./core.ts";
 import { Follower } from "./follower.ts";
 import { Leader } from "./leader.ts";
-import { isFromLeader, type Message, type PreVoteRequest, type VoteRequest } from "./messages.ts";
+import {
+  isFromLeader,
+  type Message,
+  type PingRequest,
+  type PreVoteRequest,
+  type VoteRequest,
+} from "./messages.ts";
 import type { Reads } from "./reads.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { MemberId } from "./types.ts";
@@ -66,6 +72,9 @@ export class Roles {
         }
         if (this.isCampaigning) this.#current.step(message);
         return;
+      case "ping-request":
+        handlePing(this.#core, message);
+        return;
       default:
         if (isFromLeader(message) && this.isCampaigning) {
           if (!this.#core.isSignOfLife(message)) {
@@ -80,6 +89,7 @@ export class Roles {
 
   #become(role: Role): void {
     if (this.#current instanceof Leader) this.#reads.abort();
+    if (this.leader?.isSlow) this.#core.pace.resigned(this.#core.nowMs);
     this.#current = role;
   }
 
@@ -142,6 +152,11 @@ function handleVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, ha
   if (granted) core.voteFor(to);
   core.outbox.sendAfterHardState({ kind: "vote-response", from: core.id, to, term: core.term, granted });
   return granted;
+}
+
+function handlePing(core: Core, { from: to, sentMs }: PingRequest): void {
+  const { id: from, term, worstWriteMs: writeMs } = core;
+  core.outbox.sendAfterHardState({ kind: "ping-response", from, to, term, sentMs, writeMs });
 }
 
 /** Handles a message with a lower term. Responds with the current term if the sender would otherwise keep retrying. */

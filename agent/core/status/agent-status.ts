@@ -142,6 +142,8 @@ interface ReplicationStatus {
   readonly isLate?: true;
   /** The member has not responded for several election timeouts, so it counts as unreachable. */
   readonly isSilent?: true;
+  /** Set if the member has been much slower than the other voters for some seconds. `network` also covers a lack of CPU time. */
+  readonly slow?: "disk" | "network";
   /** The cluster is idle, and this member gets fewer heartbeats (`idle-heartbeat-ms`). */
   readonly isResting: boolean;
   /** The round-trip time; null until it is measured. */

@@ -85,6 +85,11 @@ export const PROBLEM_KINDS = {
     remedy: "Look for I/O errors on that box with `journalctl -k`.",
     deskRemedy: DOCTOR,
   },
+  "a-node-is-slow": {
+    severity: "warning",
+    remedy: "Check the box's cable, its switch port and its CPU load, and avoid Wi-Fi.",
+    deskRemedy: `Have the box's cable and switch port checked. ${DOCTOR}`,
+  },
   "a-log-is-full": {
     severity: "warning",
     summary: "cannot append to its log",
@@ -146,7 +151,10 @@ export const PROBLEM_KINDS = {
     summary: "has a failing disk",
     remedy: "Replace the box or its card.",
   },
-  "a-disk-is-slow": { severity: "warning", remedy: "Move the data to a faster disk." },
+  "a-disk-is-slow": {
+    severity: "warning",
+    remedy: "Replace the box's card, or move the data to a faster disk.",
+  },
   "data-is-corrupt": {
     severity: "warning",
     summary: "has corrupt data",

@@ -164,6 +164,12 @@ const MEMBER = named(
           isSilent: optional(
             alwaysTrue("Present if the member has not responded for several election timeouts."),
           ),
+          slow: optional(
+            oneOf(
+              "Present if the member is much slower than the other voters. `network` also covers a lack of CPU time.",
+              ["disk", "network"],
+            ),
+          ),
           isResting: boolean("True if the member gets fewer heartbeats because the cluster is idle."),
           rttMs: nullable(number("The round-trip time, or null until it is measured.")),
         },

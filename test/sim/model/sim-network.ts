@@ -48,6 +48,8 @@ export class SimNetwork {
   #mix: FaultMix["network"];
   /** The extra delay of each direction, in milliseconds. Models asymmetric routes. */
   readonly #detours = new Map<number, number>();
+  /** The loss rate of each direction that has its own. */
+  readonly #losses = new Map<number, number>();
 
   constructor(
     world: World,
@@ -85,6 +87,7 @@ export class SimNetwork {
   becomeGood(): void {
     this.healAll();
     this.#detours.clear();
+    this.#losses.clear();
     this.#mix = { ...this.#mix, lossRate: 0, duplicateRate: 0, slowCopyRate: 0, tailRate: 0 };
   }
 
@@ -92,8 +95,14 @@ export class SimNetwork {
     this.#detours.set(linkOf(from, to), ms);
   }
 
+  /** Drops this share of one direction's packets. Unlike with a cut, the nodes still see each other's presence. */
+  lose(from: number, to: number, rate: number): void {
+    this.#losses.set(linkOf(from, to), rate);
+  }
+
   send(from: number, to: number, packet: Packet): void {
-    if (this.isCut(from, to) || this.#random.isTrue(this.#mix.lossRate)) return;
+    const lossRate = this.#losses.get(linkOf(from, to)) ?? this.#mix.lossRate;
+    if (this.isCut(from, to) || this.#random.isTrue(lossRate)) return;
     this.#deliver(from, to, packet, this.#delayMs(from, to));
     if (packet.message.kind === "datagram") this.#double(from, to, packet);
     else this.#copySlowly(from, to, packet);

@@ -73,6 +73,8 @@ export class SiteBox {
   readonly number: number;
   readonly expect: number;
   readonly clock: SimClock;
+  /** How much longer than usual each sync of the log takes. */
+  extraSyncMs = 0;
   readonly #site: Site;
   readonly #disk: SiteDisk;
   #process: SiteProcess | null = null;
@@ -343,7 +345,7 @@ class SiteProcess implements MemberStorage {
     const { random, isFaultPhase, openingMs, disk: mix } = this.#site;
     await this.#wait(openingMs());
     data.disk.onCall = diskFaults({
-      ...{ random, isFaultPhase, isFull: () => false, wait: (ms) => this.#wait(ms) },
+      ...{ random, isFaultPhase, isFull: () => false, wait: (ms) => this.#wait(ms + this.#box.extraSyncMs) },
       mix: { ...mix, failedSyncRate: 0, failedWriteRate: 0, diesInCallRate: 0 },
       onDeath: () => undefined,
       onFault: () => undefined,

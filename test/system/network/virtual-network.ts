@@ -10,6 +10,8 @@ const run = promisify(execFile);
 export interface Faults {
   /** The percentage of a host's incoming packets that are dropped at random. */
   readonly lossPercent?: number;
+  /** Limits `lossPercent` to the packets from and to this host. */
+  readonly lossyHost?: number;
   /** A host's incoming packets above this rate are dropped too. */
   readonly arrivingKbPerSecond?: number;
   readonly cuts?: readonly (readonly [from: number, to: number])[];
@@ -137,14 +139,16 @@ export class VirtualNetwork {
 
   /** Replaces the network's faults. The hosts apply them a few milliseconds apart. */
   async setFaults(faults: Faults): Promise<void> {
-    const { lossPercent = 0, arrivingKbPerSecond, cuts = [], ports = [], dropsMulticast } = faults;
+    const { lossPercent = 0, lossyHost, arrivingKbPerSecond, cuts = [], ports = [], dropsMulticast } = faults;
     await Promise.all(
       this.#namespaces.map((namespace, to) => {
         const drops = cuts
           .filter(([, cutTo]) => cutTo === to)
           .map(([from]) => `iifname ${LINK} ip saddr ${this.#addressOf(from)} drop`);
         const closed = ports.filter(({ host }) => host === to).map(ruleOfPort);
-        const loss = `iifname ${LINK} numgen random mod 100 < ${lossPercent} drop`;
+        const source =
+          lossyHost === undefined || lossyHost === to ? "" : `ip saddr ${this.#addressOf(lossyHost)}`;
+        const loss = `iifname ${LINK} ${source} numgen random mod 100 < ${lossPercent} drop`;
         const excess = `iifname ${LINK} limit rate over ${arrivingKbPerSecond} kbytes/second drop`;
         const rules = [...drops, ...closed, ...(lossPercent > 0 ? [loss] : [])];
         if (dropsMulticast) rules.push(`iifname ${LINK} ip daddr 224.0.0.0/4 drop`);

@@ -29,6 +29,8 @@ export function describeMessage(message: Message): string {
     case "snapshot-request":
       return `${head}, log begins behind ${message.baseIndex}/${message.baseTerm}`;
     case "timeout-now":
+    case "ping-request":
+    case "ping-response":
       return head;
   }
 }

@@ -1,64 +1,76 @@
 import t from "tap";
 import { EntryLog } from "../../../agent/core/raft/entry-log.ts";
+import { RoundTrips } from "../../../agent/core/raft/latency.ts";
 import type { Message } from "../../../agent/core/raft/messages.ts";
 import { Pace } from "../../../agent/core/raft/pace.ts";
-import { Progress } from "../../../agent/core/raft/progress.ts";
 import { SignsOfLife } from "../../../agent/core/raft/signs-of-life.ts";
-import { DEFAULT_RAFT_LIMITS, type Entry } from "../../../agent/core/raft/types.ts";
+import type { Entry } from "../../../agent/core/raft/types.ts";
 import { Conversation, ELECTION_MAX_MS, ELECTION_MS, HEARTBEAT_MS, ledByFirst } from "./conversation.ts";
 
 const CONFIGURED = { heartbeatMs: 100, electionMs: 1000, electionMaxMs: 10_000 };
 
 t.test("Pace follows the median of the last writes, within its limits", async (t) => {
   const pace = new Pace(CONFIGURED);
-  for (const ms of [5, 5, 5, 3000]) pace.wrote(ms);
-  pace.follow(0);
-  t.same(pace.timing, CONFIGURED, "a single stall is ignored");
-  for (let write = 0; write < 15; write++) pace.wrote(300);
-  pace.follow(0);
-  t.match(pace.timing, { electionMs: 3000, heartbeatMs: 300 });
-  for (let write = 0; write < 15; write++) pace.wrote(30_000);
-  pace.follow(0);
-  t.match(pace.timing, { electionMs: 10_000, heartbeatMs: 1000 });
-  for (let write = 0; write < 15; write++) pace.wrote(1);
-  pace.follow(0);
-  t.same(pace.timing, CONFIGURED);
+  let nowMs = 0;
+  const timingAfter = (...writesMs: readonly number[]) => {
+    for (const ms of writesMs) {
+      pace.writes.wrote(nowMs, nowMs + ms);
+      nowMs += ms;
+    }
+    pace.follow({ electionMs: 0 });
+    return pace.timing;
+  };
+  t.same(timingAfter(5, 5, 5, 3000, 3000), CONFIGURED, "two stalls are ignored");
+  t.match(timingAfter(300, 300, 300), { electionMs: 3000, heartbeatMs: 300 });
+  t.match(timingAfter(30_000, 30_000, 30_000), { electionMs: 10_000, heartbeatMs: 1000 });
+  t.same(timingAfter(1, 1, 1), CONFIGURED);
+  for (let write = 0; write < 10; write++) pace.writes.wrote(nowMs + write, nowMs + 3000);
+  t.same(timingAfter(), CONFIGURED, "writes that have waited for the same stall count once");
 });
 
 t.test("Pace adopts the timeout that the leader announces, until the next announcement", async (t) => {
   const pace = new Pace(CONFIGURED);
-  pace.follow(4000);
-  t.equal(pace.timing.electionMs, 4000);
-  pace.follow(1_000_000);
-  t.equal(pace.timing.electionMs, 10_000);
-  pace.follow(0);
-  t.equal(pace.timing.electionMs, 1000);
-});
-
-t.test("a leader's Pace grows step by step, and falls at once", async (t) => {
-  const pace = new Pace(CONFIGURED);
-  const grown = Array.from({ length: 4 }, () => {
-    pace.lead(200);
+  const followed = [4000, 1_000_000, 0].map((electionMs) => {
+    pace.follow({ electionMs });
     return pace.timing.electionMs;
   });
-  t.same(grown, [1250, 1562.5, 1953.125, 2000]);
-  pace.lead(null);
-  t.equal(pace.timing.electionMs, 2000, "an unknown round trip changes nothing");
-  pace.lead(1);
-  t.equal(pace.timing.electionMs, 1000);
+  t.same(followed, [4000, 10_000, 1000]);
 });
 
-t.test("Progress smooths round trips, and counts each response once", async (t) => {
-  const progress = new Progress({ next: 1, nowMs: 0, limits: DEFAULT_RAFT_LIMITS });
-  t.equal(progress.rttMs, null);
-  progress.echoed(1000, 1080);
-  t.equal(progress.rttMs, 80);
-  progress.echoed(1000, 90_000);
-  progress.echoed(900, 90_000);
-  progress.echoed(99_000, 90_000);
-  t.equal(progress.rttMs, 80, "duplicated, reordered and future echoes are ignored");
-  progress.echoed(2000, 2160);
-  t.equal(progress.rttMs, 90);
+t.test("a leader's Pace grows step by step, as far as the others need, and falls at once", async (t) => {
+  const pace = new Pace(CONFIGURED);
+  const lead = (rttMs: number | null, withoutLeaderMs: number | null) => {
+    pace.lead(rttMs, withoutLeaderMs);
+    return pace.timing.electionMs;
+  };
+  t.equal(lead(200, null), 1000, "it does not grow before the others have reported");
+  t.equal(lead(200, 5), 1000, "it does not grow if the others are fast");
+  t.same(
+    Array.from({ length: 4 }, () => lead(200, 300)),
+    [1250, 1562.5, 1953.125, 2000],
+  );
+  t.equal(lead(null, null), 2000, "unknown figures change nothing");
+  t.equal(lead(200, 150), 1500);
+  t.equal(lead(1, 300), 1000);
+});
+
+t.test("RoundTrips counts each message once, and a lost one until the next response", async (t) => {
+  const trips = new RoundTrips();
+  t.equal(trips.typicalMs, null);
+  trips.sent(1000, 100);
+  trips.echoed(99_000, 1050);
+  trips.echoed(1000, 1080);
+  trips.echoed(1000, 90_000);
+  trips.echoed(900, 90_000);
+  t.equal(trips.typicalMs, 80, "future, duplicated and reordered echoes are ignored");
+  trips.sent(2000, 100);
+  trips.sent(2100, 100);
+  t.equal(trips.waitedMs(2105), 105);
+  trips.echoed(2100, 2105);
+  t.same([trips.worstMs, trips.waitedMs(2105)], [105, 0]);
+  for (let sentMs = 3000; sentMs <= 9000; sentMs += 100) trips.sent(sentMs, 100);
+  trips.echoed(9000, 9002);
+  t.same([trips.worstMs, trips.hasEnoughSamples], [2, false], "an outage starts the measurement afresh");
 });
 
 /** Gives these members a round-trip time of `ms`. */

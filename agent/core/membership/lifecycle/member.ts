@@ -106,7 +106,8 @@ export class Member {
     const isClockWrong = (member: string): boolean => this.#clocks.offMs(nodeIdOf(member)) !== 0;
     replica.leadership.avoid((member) => {
       const report = reports.reports.get(member);
-      return (report !== undefined && !hasReplica(report)) || isClockWrong(member);
+      const isAble = report === undefined || (hasReplica(report) && report.disk === "ok" && !report.isStuck);
+      return !isAble || isClockWrong(member);
     });
     const census = startCensus({
       ...parts,
@@ -193,7 +194,9 @@ export class Member {
   /** A string that changes whenever the leader, the members, an object, a peer's presence or a member's responsiveness changes. */
   get version(): string {
     const { term, leader, configurationIndex, peers } = this.replica.raft;
-    const responses = peers?.map(({ state, isActive, isSilent }) => `${state} ${isActive} ${isSilent}`);
+    const responses = peers?.map(
+      ({ state, isActive, isSilent, slowness }) => `${state} ${isActive} ${isSilent} ${slowness?.isLasting}`,
+    );
     return `${term} ${leader} ${configurationIndex} ${this.#objectsVersion} ${this.#peerEvents} ${responses}`;
   }
 

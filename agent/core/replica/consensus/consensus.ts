@@ -131,6 +131,7 @@ export class Consensus {
     | "isVoter"
     | "isForked"
     | "isTransferring"
+    | "isSlowLeader"
     | "entries"
     | "termAt"
     | "holds"
@@ -184,6 +185,10 @@ export class Consensus {
 
   transferLeadership(to: MemberId | null): boolean {
     return this.#input(() => this.#raft.transferLeadership(to));
+  }
+
+  resign(to: MemberId): void {
+    this.#input(() => this.#raft.resign(to));
   }
 
   leaderLost(leader: MemberId, delayMs: number): void {

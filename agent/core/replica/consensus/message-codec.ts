@@ -5,13 +5,14 @@ import {
   list,
   nullable,
   optional,
+  struct,
   text,
   uint,
   union,
   where,
 } from "../../../platform/encoding/codec.ts";
 import { CONFIGURATION } from "../../log/log-record.ts";
-import type { AppendRequest, Message } from "../../raft/messages.ts";
+import type { AppendRequest, Message, QuorumLatency } from "../../raft/messages.ts";
 import { membersOf } from "../../raft/quorum.ts";
 import type { Entry } from "../../raft/types.ts";
 import { POSITION } from "../../store/data/codecs.ts";
@@ -62,10 +63,21 @@ const MESSAGE = union<SentMessage>({
     electionMs: uint,
     isForked: bool,
     pauseMs: optional(uint),
+    isSlow: optional(bool),
+    wantsPings: optional(bool),
   },
-  "heartbeat-response": { ...header, readContext: uint, sentMs: uint, isResting: optional(bool) },
+  "heartbeat-response": {
+    ...header,
+    readContext: uint,
+    sentMs: uint,
+    isResting: optional(bool),
+    writeMs: optional(uint),
+    withoutLeader: optional(struct<QuorumLatency>({ ms: uint, hasEnoughSamples: bool })),
+  },
   "timeout-now": header,
   "snapshot-request": { ...header, baseIndex: uint, baseTerm: uint },
+  "ping-request": { ...header, sentMs: uint },
+  "ping-response": { ...header, sentMs: uint, writeMs: uint },
 });
 
 export const encodeMessage: (message: Message) => Buffer = MESSAGE.encode;

@@ -328,7 +328,7 @@ export function hasReplica({ digests }: MemberReport): boolean {
 
 /**
  * Picks a successor for a leader that cannot do its job. Candidates are responsive voters that have a replica and satisfy `isFit`. Returns
- * the candidate with the longest log, or null.
+ * the candidate with the longest log, or null. A slow one comes last.
  */
 export function successorAmong(
   { voters, peers }: Pick<ReplicaStatus, "voters" | "peers">,
@@ -339,6 +339,6 @@ export function successorAmong(
     const report = reports.get(member);
     return isActive && voters.includes(member) && report !== undefined && hasReplica(report) && isFit(report);
   });
-  const [best] = fit.sort((a, b) => b.match - a.match);
+  const [best] = fit.sort((a, b) => Number("slowness" in a) - Number("slowness" in b) || b.match - a.match);
   return best?.member ?? null;
 }

@@ -22,7 +22,7 @@ const LEADER_LOST_RANK = 1 / 20;
 const LEADER_LOST_JITTER_MS = 10;
 
 interface LeadershipOptions extends Context {
-  readonly consensus: Pick<Consensus, "raft" | "transferLeadership" | "leaderLost" | "wake">;
+  readonly consensus: Pick<Consensus, "raft" | "transferLeadership" | "resign" | "leaderLost" | "wake">;
   readonly state: Pick<ReplicaState, "fault">;
   /** Returns true while local proposals are waiting for their results. */
   readonly hasPendingProposals: () => boolean;
@@ -83,9 +83,10 @@ export class Leadership {
     this.#isUnfit = isUnfit;
   }
 
-  /** True if the member is unfit to lead, according to the test that was passed to `avoid`. */
+  /** True if the member is slow, or unfit to lead according to the test that was passed to `avoid`. */
   isAvoided(member: MemberId): boolean {
-    return this.#isUnfit(member);
+    const { peers } = this.#options.consensus.raft;
+    return this.#isUnfit(member) || peers?.some((peer) => peer.member === member && peer.slowness) === true;
   }
 
   /** Resolves once `isMet` returns true for the current leader. Rejects with `no-leader` after `timeoutMs`, or with `stopping`. */
@@ -127,7 +128,7 @@ export class Leadership {
    */
   async handOver(timeoutMs: number, to: MemberId | null = null): Promise<void> {
     const { consensus, waiters, hasPendingProposals, scope, clock, logger } = this.#options;
-    const [best] = this.#successors().toSorted((a, b) => b.match - a.match);
+    const [best] = this.#successors();
     if (!consensus.transferLeadership(to ?? best?.member ?? null)) return;
     const deadline = new Deadline(clock, timeoutMs);
     try {
@@ -172,6 +173,18 @@ export class Leadership {
     consensus.transferLeadership(successor);
   }
 
+  /** Gives up leadership if the other voters would be much faster without this member, and one of them is fit to lead. */
+  resignIfSlow(): void {
+    const { consensus, logger } = this.#options;
+    if (!consensus.raft.isSlowLeader || consensus.raft.isTransferring) return;
+    const [best] = this.#successors();
+    // An unfit successor would only hand leadership back.
+    if (best === undefined || this.isAvoided(best.member)) return;
+    // mark: replica: a slow leader resigns
+    logger.log("warn", "This node is much slower than the other voters, so it gives up leadership.");
+    consensus.resign(best.member);
+  }
+
   /**
    * Returns a random successor, or null. Early in a term, the leader does not know which members have a replica. With a fixed choice, two
    * members without a replica could pass leadership back and forth forever (simulator seed 2502).
@@ -181,13 +194,13 @@ export class Leadership {
     return successors[Math.floor(this.#options.random.float() * successors.length)]?.member ?? null;
   }
 
-  /** Returns the responsive voters that are not known to be unfit. If all are unfit, returns them all, because reports can be stale. */
+  /** Returns the responsive voters that are not avoided, the longest log first. If all are avoided, returns all, since reports can be stale. */
   #successors(): readonly PeerStatus[] {
     const { peers, configuration } = this.#options.consensus.raft;
     const responsive = (peers ?? []).filter(
       ({ member, isActive }) => isActive && configuration.voters.includes(member),
     );
-    const fit = responsive.filter(({ member }) => !this.#isUnfit(member));
-    return fit.length > 0 ? fit : responsive;
+    const fit = responsive.filter(({ member }) => !this.isAvoided(member));
+    return (fit.length > 0 ? fit : responsive).toSorted((a, b) => b.match - a.match);
   }
 }

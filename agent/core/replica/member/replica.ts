@@ -266,6 +266,7 @@ export class Replica {
       this.leadership.yieldIfFaulty();
       this.proposer.progressed();
     }
+    this.leadership.resignIfSlow();
     if (committed) {
       if (raft.role === "leader") this.#applier.hurry(raft.lastIndex);
       this.#applier.advance(raft.applicableIndex);
