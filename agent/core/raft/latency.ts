@@ -44,6 +44,7 @@ export class RoundTrips {
   /** The sampled messages that have no response yet, oldest first. */
   #open: { readonly sentMs: number; readonly dueMs: number }[] = [];
   #sampledMs = Number.NEGATIVE_INFINITY;
+  #wasAway = false;
 
   /** A third of the round trips take at least this long. Null before the first response. */
   get typicalMs(): number | null {
@@ -79,11 +80,13 @@ export class RoundTrips {
     if (sentMs > nowMs) return;
     const answered = this.#open.filter((each) => each.sentMs <= sentMs);
     this.#open = this.#open.slice(answered.length);
-    if (answered.length < ROUND_TRIPS_KEPT) {
+    const isFlapping = this.#wasAway && this.#samples.count < ROUND_TRIPS_KEPT;
+    if (answered.length < ROUND_TRIPS_KEPT || isFlapping) {
       for (const { dueMs } of answered) this.#samples.add(nowMs - dueMs);
       return;
     }
-    // The member has been away, which says nothing about its speed now.
+    // A single outage says nothing about the member's speed now.
+    this.#wasAway = true;
     this.#samples.clear();
     this.#samples.add(nowMs - sentMs);
   }

@@ -72,7 +72,8 @@ export class Leader implements Role {
     this.#slow = new SlowVoters(core, this.#peers);
     this.#heartbeatMs = core.nowMs;
     this.#committedMs = core.nowMs;
-    this.#checkQuorumMs = core.nowMs + core.timing.electionMs;
+    // The votes may have taken two timeouts to arrive. With less time for the first responses, such a network would never keep a leader.
+    this.#checkQuorumMs = core.nowMs + 2 * core.timing.electionMs;
     this.#firstIndex = core.log.lastIndex + 1;
     this.#append({ kind: "noop", index: this.#firstIndex, term: core.term });
   }

@@ -118,6 +118,19 @@ t.test("voters whose round trip is longer than their election timeout still elec
   t.match(leaders.join(), /^(\w),\1,\1$/);
 });
 
+t.test("a leader stays although its first responses take longer than an election timeout", async (t) => {
+  const conversation = new Conversation({ members: ["a", "b", "c"] });
+  const deliver = slowLinks(conversation, 1.1 * ELECTION_MS, "a", "b", "c");
+  const terms = new Set<number>();
+  for (let ms = 0; ms < 60_000; ms += 50) {
+    conversation.run(50);
+    deliver();
+    for (const id of ["a", "b", "c"])
+      if (conversation.raft(id).role === "leader") terms.add(conversation.raft(id).term);
+  }
+  t.equal(terms.size, 1);
+});
+
 t.test("one slow member does not slow down the others", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const deliver = slowLinks(conversation, 600, "c");
