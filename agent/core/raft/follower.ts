@@ -40,7 +40,7 @@ export class Follower implements Role {
 
   tick(): void {
     if (this.#core.nowMs < this.#deadlineMs) {
-      this.#pings?.send();
+      this.#pings?.sendIfDue();
       return;
     }
     this.#pings = null;
@@ -108,6 +108,7 @@ export class Follower implements Role {
     this.#core.pace.follow(message);
     this.#pings =
       message.wantsPings && this.#core.isVoter ? (this.#pings ?? new Pings(this.#core, to)) : null;
+    this.#pings?.sendIfDue();
     const [withoutLeader, writeMs] = [this.#pings?.latency, this.#core.recentWriteMs];
     outbox.sendAfterHardState({
       kind: "heartbeat-response",

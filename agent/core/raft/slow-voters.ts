@@ -27,6 +27,9 @@ const REMEMBERED_TIMEOUTS = 10;
 /** A follower is reported once it has been slow for this many election timeouts. The samples of a single outage are gone by then. */
 const LASTING_TIMEOUTS = 6;
 
+/** See `Pings.deadlineMs`. */
+const TIMED_ROUNDS = 20;
+
 const NEVER = Number.POSITIVE_INFINITY;
 
 /** The leader's side of the comparison. */
@@ -86,9 +89,9 @@ export class SlowVoters {
   }
 
   #judgeLeader(): void {
-    const { configuration, id, pace } = this.#core;
+    const { configuration, id, pace, recentWriteMs } = this.#core;
     const latencyMs = (kind: "typicalMs" | "worstMs"): number =>
-      Math.max(pace.writes[kind], this.#peers.quorumRttMs(kind) ?? 0);
+      Math.max(recentWriteMs, this.#peers.quorumRttMs(kind) ?? 0);
     // Ask at the first sign of trouble, so that the reports are ready when it turns out to last.
     this.#reports = latencyMs("worstMs") > pace.normalMsMax ? (this.#reports ?? new Map()) : null;
     const othersMs = quorumLatency(configuration, (voter) => {
@@ -119,17 +122,16 @@ export class Pings {
   readonly #leader: MemberId;
   readonly #voters = new Map<MemberId, { readonly roundTrips: RoundTrips; writeMs: number }>();
   #rounds = 0;
-  #deadlineMs = 0;
+  #dueMs = 0;
 
   constructor(core: Core, leader: MemberId) {
     this.#core = core;
     this.#leader = leader;
-    this.send();
   }
 
-  /** The time of the next round. Pings have their own timer, because the heartbeats of a slow leader may be few. */
+  /** The first rounds have a timer, because few heartbeats of a slow leader may arrive. Later ones follow the heartbeats, and pause with them. */
   get deadlineMs(): number {
-    return this.#deadlineMs;
+    return this.#rounds < TIMED_ROUNDS ? this.#dueMs : NEVER;
   }
 
   /** The latency of the fastest quorum without the leader. Null until the first round has had time to finish. */
@@ -150,10 +152,11 @@ export class Pings {
     };
   }
 
-  send(): void {
+  sendIfDue(): void {
     const { configuration, id, term, nowMs, timing, outbox } = this.#core;
+    if (nowMs < this.#dueMs) return;
     this.#rounds += 1;
-    this.#deadlineMs = nowMs + timing.heartbeatMs;
+    this.#dueMs = nowMs + timing.heartbeatMs;
     const sentMs = Math.floor(nowMs);
     for (const to of votersOf(configuration)) {
       if (to === id || to === this.#leader) continue;

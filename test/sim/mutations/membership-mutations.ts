@@ -45,7 +45,7 @@ export const MEMBERSHIP_MUTATIONS: readonly Mutation[] = [
     file: "core/raft/slow-voters.ts",
     seeds: 600,
     stops: true,
-    find: "Math.max(pace.writes[kind],",
+    find: "Math.max(recentWriteMs,",
     replace: "Math.max(0,",
   },
   {
