@@ -7,12 +7,12 @@ import { type ApiServer, startApiServer } from "../core/api/start-api-server.ts"
 import { isLoopbackHost } from "../core/config/setting-kind.ts";
 import type { KubernetesMode, Settings } from "../core/config/settings.ts";
 import { ClusterNodes } from "../core/membership/controller/cluster-nodes.ts";
-import { findDiskFaults } from "../core/placement/disk-faults.ts";
 import { reserveBytes } from "../core/replica/disk-state.ts";
 import { AccessTokens } from "../core/security/access-tokens.ts";
 import type { AgentContext } from "../core/startup/agent-context.ts";
 import type { Cluster, MeasuredBox, Network, OwnData } from "../core/startup/core.ts";
 import type { AgentStatus } from "../core/status/agent-status.ts";
+import { findDiskFaults } from "../core/status/disk-faults.ts";
 import { Journal } from "../core/status/journal.ts";
 import { findLags, handleLagRequests, nodeSummaries } from "../core/status/node-summaries.ts";
 import type { Service } from "../core/status/service.ts";

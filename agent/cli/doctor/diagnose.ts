@@ -1,10 +1,10 @@
 import type { LinkStatus } from "../../core/bus/open-broker-client.ts";
 import type { Settings } from "../../core/config/settings.ts";
-import { findDiskFaults } from "../../core/placement/disk-faults.ts";
 import { type Measures, NOTHING_MEASURED } from "../../core/placement/measure/measures.ts";
 import { describeBytes } from "../../core/placement/score.ts";
 import { voteObstacles } from "../../core/placement/score-note.ts";
 import type { AgentScore } from "../../core/status/agent-status.ts";
+import { findDiskFaults } from "../../core/status/disk-faults.ts";
 import { createProblem, kindOf, needsAttention, type Problem } from "../../core/status/problems.ts";
 import type { StatusResponse } from "../format-status.ts";
 

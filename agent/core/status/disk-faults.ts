@@ -1,5 +1,5 @@
-import { createProblem, type Problem } from "../status/problems.ts";
-import type { Measures } from "./measure/measures.ts";
+import type { Measures } from "../placement/measure/measures.ts";
+import { createProblem, type Problem } from "./problems.ts";
 
 const LIFE_LEFT_PERCENT_MIN = 20;
 
