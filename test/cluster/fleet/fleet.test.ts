@@ -536,8 +536,12 @@ async function checkRefusals(
   },
 ): Promise<void> {
   const { privateKey: stranger } = generateKeyPairSync("ed25519");
-  const client = await connectAsync(broker.url, { ca: broker.ca });
-  t.teardown(() => client.endAsync());
+  // The broker allows the operator one connection, so this client must be gone whenever a command runs.
+  const send = async (topic: string, payload: Buffer | string, retain = true): Promise<void> => {
+    const client = await connectAsync(broker.url, { ca: broker.ca });
+    await client.publishAsync(topic, payload, { retain, qos: 1 });
+    await client.endAsync();
+  };
   const topics = fleetTopics({ fleet: "shop", site: "0421" });
   const document = { fleet: "shop", version: Number.MAX_SAFE_INTEGER };
   const before = (await reportOf(await cluster.untilLed()))?.seen.fleet;
@@ -546,7 +550,7 @@ async function checkRefusals(
     ["x".repeat(1_000), /the first field must be/],
   ];
   for (const [payload, why] of cases) {
-    await client.publishAsync(topics.fleet, payload, { retain: true, qos: 1 });
+    await send(topics.fleet, payload);
     await until(`refused: ${why}`, RETURN_MS, async () => {
       const report = await reportOf(await cluster.untilLed());
       return report?.state === "refused" && why.test(changesIn(report.problems)[0] ?? "") ? true : null;
@@ -561,10 +565,10 @@ async function checkRefusals(
       const refused = problems.filter(({ id }) => id === "a-document-is-refused");
       return refused.map(({ subject }) => subject).join() === names || null;
     });
-  await client.publishAsync(topics.fleet, "", { retain: true, qos: 1 });
+  await send(topics.fleet, "");
   await untilRefused("");
   t.pass("a refusal ends when the message is deleted");
-  await client.publishAsync(topics.site, "junk", { qos: 1 });
+  await send(topics.site, "junk", false);
   await untilRefused("site");
   await publish();
   await untilRefused("");
