@@ -78,7 +78,7 @@ export interface HeartbeatRequest extends Header {
   readonly isForked: boolean;
   /** Set if an idle leader offers to pause its heartbeats for this long. The follower may agree or not. See `Quiescence`. */
   readonly pauseMs?: number;
-  /** True if the follower is much slower than the other voters. See `SlowVoters`. */
+  /** True if the follower has been much slower than the other voters for some seconds. See `SlowVoters`. */
   readonly isSlow?: boolean;
   /** True if the leader needs to know how fast the other voters are without it. */
   readonly wantsPings?: boolean;

@@ -217,15 +217,14 @@ export class Replicator {
       if (nowMs < quiescence.endMs) continue;
       roundTrips.sent(sentMs, pace.timing.heartbeatMs, dueMs);
       // A slow peer gets no pause, so that its recovery shows soon.
-      const isSlow = slowness !== null;
-      const offered = quiescence.sent(sentMs, match === log.lastIndex && !isSlow ? pauseEndMs : null);
+      const offered = quiescence.sent(sentMs, match === log.lastIndex && !slowness ? pauseEndMs : null);
       outbox.send({
         to,
         commit: Math.min(commit, match),
         isForked: state === "forked",
         ...header,
         ...(offered !== null && { pauseMs: offered - sentMs }),
-        ...(isSlow && { isSlow }),
+        ...(slowness?.isLasting && { isSlow: true }),
         ...(wantsPings && { wantsPings }),
       });
     }
