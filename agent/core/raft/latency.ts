@@ -92,7 +92,7 @@ export class RoundTrips {
   }
 }
 
-/** Several writes in a row must be slow for the disk to count as slow, because every SD card stalls now and then. */
+/** Most of this many writes must be slow for the disk to count as slow, because every SD card stalls now and then. */
 const WRITES_KEPT = 5;
 
 /** Measures how long this member's writes take from being issued to being durable. */

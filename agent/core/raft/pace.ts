@@ -19,7 +19,7 @@ export interface Timing {
   readonly firstElectionMs?: number;
 }
 
-/** The election timeout T is at least this multiple of the round-trip time or the disk's write latency, whichever is larger. */
+/** The election timeout T is this multiple of a measured latency. See `Pace` for which one. */
 const ELECTION_PER_MEASURED = 10;
 
 /**
