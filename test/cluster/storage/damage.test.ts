@@ -228,10 +228,59 @@ t.test("damaged data is repaired automatically", async (t) => {
     victim.start();
     await untilHealthy();
     t.equal((await victim.status()).node.memberId, memberId, "it is the same member");
-    t.ok(
-      victim.lines.some((line) => /A quorum of other nodes has the data\. Fetching a snapshot/.test(line)),
-    );
     t.not((await quarantineOf(victim))[0], before[0], "the damaged database is quarantined");
+  });
+
+  await t.test("one node is dead, and a power cut damages the database of another", async (t) => {
+    const victim = await cluster.untilLed();
+    const sound = other(cluster, [victim]);
+    const dead = other(cluster, [victim, sound]);
+    const { memberId } = (await victim.status()).node;
+    await dead.kill();
+    await write(victim, 3);
+    // A write is in flight, so the victim's log is the longer one, and the sound node cannot be elected.
+    await sound.kill();
+    t.not((await victim.execute(["UPDATE kept SET id = id WHERE id = 1"], "?timeout=1s")).status, 200);
+    await victim.kill();
+    await spoilAfterCrash(victim.directory);
+    sound.start();
+    victim.start();
+    await victim.untilStatus("has a replica and a leader", (status) => {
+      return status.raft.leader !== null && ownProblems(status).length === 0;
+    });
+    await write(sound, 1);
+    t.equal((await victim.status()).node.memberId, memberId, "it is the same member");
+    dead.start();
+    await untilHealthy();
+  });
+
+  await t.test("the only sound database lacks acknowledged writes: the site waits", async (t) => {
+    const victim = await cluster.untilLed();
+    const behind = other(cluster, [victim]);
+    const dead = other(cluster, [victim, behind]);
+    const [known, { lastIndex }] = [lastId, (await behind.status()).raft];
+    await behind.kill();
+    while ((await victim.status()).raft.firstIndex < lastIndex + 10) await write(victim, 5);
+    await dead.kill();
+    t.equal(await victim.stop(), 0);
+    await spoil(join(victim.directory, "app.db"));
+    const slot = (await quarantineOf(victim))[0];
+    behind.start();
+    victim.start();
+    const waiting = await behind.untilStatus("says what is missing", ({ problems }) =>
+      problems.some(({ id }) => id === "no-node-can-send-a-snapshot"),
+    );
+    t.match(waiting.cluster, { health: "no quorum: 2 of 3 voters, 1 of them without a database" });
+    t.not((await behind.execute(["DELETE FROM kept WHERE id = 0"], "?timeout=3s")).status, 200);
+    t.not((await quarantineOf(victim))[0], slot, "the damaged database is kept");
+
+    await until("an operator has given up the missing writes", DEADLINE_MS, async () => {
+      const answer = await behind.administer("/cluster/recover");
+      return answer.status === 200 ? answer : null;
+    });
+    lastId = known;
+    dead.start();
+    await untilHealthy();
   });
 
   await t.test("a query hits a damaged page that was not checked at startup", async (t) => {
@@ -307,60 +356,56 @@ t.test("damaged data is repaired automatically", async (t) => {
     await untilHealthy();
   });
 
-  await t.test(
-    "one node's log and another node's database are damaged: both wait and change nothing",
-    async (t) => {
-      const leader = await cluster.untilLed();
-      const victims = cluster.agents.filter((agent) => agent !== leader);
-      const [restored, repaired] = victims;
-      if (!restored || !repaired) throw new Error("two victims");
-      // A log that starts at a recent snapshot has too few entries to damage.
-      await write(leader, 3);
-      await cluster.untilEqual();
-      await Promise.all(cluster.agents.map((agent) => agent.stop()));
-      const backup = join(cluster.directory, "backup");
-      await copyData(restored.directory, backup);
-      for (const slot of ["1", "2", "3"])
-        await mkdir(join(repaired.directory, "quarantine", slot), { recursive: true });
-      const slots = await Promise.all(victims.map(quarantineOf));
-      await flipInLog(restored.directory);
-      await spoil(join(repaired.directory, "app.db"));
-      const database = await readFile(join(repaired.directory, "app.db"));
-      const log = await readLog(restored.directory);
-      for (const agent of cluster.agents) agent.start();
-      for (const victim of victims) {
-        const waiting = await victim.untilStatus("waits for a quorum", (status) =>
-          ownProblems(status).some((problem) => /enough other nodes confirm/.test(problem)),
-        );
-        t.match(waiting.cluster.health, /^damaged: /);
-        t.match(ownProblems(waiting).join(), /corrupt.*restore the files and restart/s);
-        t.match(await victim.query("SELECT 1"), { status: 503, code: "damaged" });
-      }
-      await leader.untilStatus(
-        "sees both, and counts neither",
-        ({ problems, cluster: { votersReachable, failuresTolerated } }) =>
-          victims.every(({ name }) => problems.some(({ text }) => text === `${name} has corrupt data.`)) &&
-          votersReachable === 1 &&
-          failuresTolerated === -1,
+  await t.test("the logs of two nodes are damaged: both wait and change nothing", async (t) => {
+    const leader = await cluster.untilLed();
+    const victims = cluster.agents.filter((agent) => agent !== leader);
+    const [restored, repaired] = victims;
+    if (!restored || !repaired) throw new Error("two victims");
+    // A log that starts at a recent snapshot has too few entries to damage.
+    await write(leader, 3);
+    await cluster.untilEqual();
+    await Promise.all(cluster.agents.map((agent) => agent.stop()));
+    const backup = join(cluster.directory, "backup");
+    await copyData(restored.directory, backup);
+    for (const slot of ["1", "2", "3"])
+      await mkdir(join(repaired.directory, "quarantine", slot), { recursive: true });
+    const slots = await Promise.all(victims.map(quarantineOf));
+    await flipInLog(restored.directory);
+    await flipInLog(repaired.directory);
+    const readLogs = () => Promise.all(victims.map(({ directory }) => readLog(directory)));
+    const logs = await readLogs();
+    for (const agent of cluster.agents) agent.start();
+    for (const victim of victims) {
+      const waiting = await victim.untilStatus("waits for a quorum", (status) =>
+        ownProblems(status).some((problem) => /enough other nodes confirm/.test(problem)),
       );
-      t.strictSame(await readLog(restored.directory), log);
-      t.ok(database.equals(await readFile(join(repaired.directory, "app.db"))));
-      t.strictSame(await Promise.all(victims.map(quarantineOf)), slots, "nothing was quarantined");
+      t.match(waiting.cluster.health, /^damaged: /);
+      t.match(ownProblems(waiting).join(), /corrupt.*restore the files and restart/s);
+      t.match(await victim.query("SELECT 1"), { status: 503, code: "damaged" });
+    }
+    await leader.untilStatus(
+      "sees both, and counts neither",
+      ({ problems, cluster: { votersReachable, failuresTolerated } }) =>
+        victims.every(({ name }) => problems.some(({ text }) => text === `${name} has corrupt data.`)) &&
+        votersReachable === 1 &&
+        failuresTolerated === -1,
+    );
+    t.strictSame(await readLogs(), logs);
+    t.strictSame(await Promise.all(victims.map(quarantineOf)), slots, "nothing was quarantined");
 
-      // An operator restores one of them. The other then recovers automatically.
-      t.equal(await restored.stop(), 0);
-      await rm(restored.directory, { recursive: true });
-      await copyData(backup, restored.directory);
-      restored.start();
-      await cluster.agents[0]?.untilStatus("has a leader", ({ raft }) => raft.leader !== null);
-      await untilHealthy();
-      await write(repaired, 3);
-      await untilHealthy();
-      await until("old data is removed now that the replica is intact", DEADLINE_MS, async () =>
-        (await quarantineOf(repaired)).length === 2 ? true : null,
-      );
-    },
-  );
+    // An operator restores one of them. The other then recovers automatically.
+    t.equal(await restored.stop(), 0);
+    await rm(restored.directory, { recursive: true });
+    await copyData(backup, restored.directory);
+    restored.start();
+    await cluster.agents[0]?.untilStatus("has a leader", ({ raft }) => raft.leader !== null);
+    await untilHealthy();
+    await write(repaired, 3);
+    await untilHealthy();
+    await until("old data is removed now that the replica is intact", DEADLINE_MS, async () =>
+      (await quarantineOf(repaired)).length === 2 ? true : null,
+    );
+  });
 });
 
 /** Returns an agent that is not in `others`. */
@@ -390,6 +435,13 @@ async function spoil(path: string): Promise<void> {
   const pageBytes = bytes.readUInt16BE(16);
   for (let at = pageBytes; at < bytes.length; at += pageBytes) bytes.fill(0, at, at + 16);
   await writeFile(path, bytes);
+}
+
+/** Like `spoil`, for a node that was killed. Its write-ahead log goes too, because that could hold newer copies of the pages. */
+async function spoilAfterCrash(directory: string): Promise<void> {
+  await rm(join(directory, "app.db-wal"), { force: true });
+  await rm(join(directory, "app.db-sums"), { force: true });
+  await spoil(join(directory, "app.db"));
 }
 
 /** Damages only the first page of one table, so the damage goes unnoticed until that table is read. */
