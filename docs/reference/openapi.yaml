@@ -2802,6 +2802,7 @@ components:
         - a-disk-is-nearly-full
         - a-disk-is-full
         - a-snapshot-does-not-fit
+        - no-node-can-send-a-snapshot
         - a-disk-is-failing
         - a-disk-is-slow
         - data-is-corrupt

@@ -1,11 +1,10 @@
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
-import { Stuck } from "./checks/violation.ts";
-import { createCalmSite, isWhole } from "./model/calm-site.ts";
+import { createCalmSite } from "./model/calm-site.ts";
 import { SimRandom } from "./model/sim-random.ts";
 import type { Site, SiteBox } from "./model/site-box.ts";
+import { POLL_MS, SiteStory } from "./model/site-story.ts";
 import { NOBODY } from "./model/world.ts";
 
-const FORMED_MS_MAX = 120_000;
 const ELECTION_MS = 900;
 /** The sound boxes must be back at their normal pace after this time. Their pace is also measured over periods of this length. */
 const RECOVERY_MS = 10_000;
@@ -15,7 +14,6 @@ const PACE_MIN = 0.8;
 const ADAPTING_MS = 90_000;
 const SALE_EVERY_MS = 400;
 const SALE_TIMEOUT_MS = 30_000;
-const POLL_MS = 250;
 
 /**
  * Boxes of a site of three fall ill: a link loses or delays packets or comes and goes, a disk is slow, or a box is short of CPU.
@@ -34,6 +32,7 @@ export async function runIllness(seed: number, log: ((line: string) => void) | n
 
 class IllnessRun {
   readonly #site: Site;
+  readonly #story: SiteStory;
   readonly #random: SimRandom;
   /** The number of acknowledged sales, by box. */
   readonly #sales = new Map<SiteBox, number>();
@@ -42,27 +41,16 @@ class IllnessRun {
     this.#random = random;
     const hooks = { openingMs: () => 0, onDiscard: () => undefined };
     this.#site = createCalmSite({ random, log, counts: [3], syncMsMax: 20, ...hooks });
+    this.#story = new SiteStory(this.#site, "an illness");
   }
 
-  async run(): Promise<unknown> {
-    const { world, boxes } = this.#site;
-    for (const box of boxes) box.start();
-    this.#tellStory().then(
-      () => world.end({ kind: "done", error: null }),
-      (error: unknown) => world.end({ kind: "violation", error }),
-    );
-    const end = await world.run();
-    for (const { process } of boxes) process?.died();
-    return end.error;
+  run(): Promise<unknown> {
+    return this.#story.tell(() => this.#pickStory());
   }
 
-  async #tellStory(): Promise<void> {
-    const { world, boxes } = this.#site;
-    while (!isWhole(this.#site) || this.#leader === undefined) {
-      this.#expect(world.nowMs < FORMED_MS_MAX, "the site has not formed");
-      await this.#sleep(POLL_MS);
-    }
-    const chosen = (this.#random.isTrue(0.75) && this.#leader) || this.#random.pick(boxes);
+  async #pickStory(): Promise<void> {
+    const { boxes } = this.#site;
+    const chosen = (this.#random.isTrue(0.75) && this.#story.leader) || this.#random.pick(boxes);
     const others = boxes.filter((box) => box !== chosen);
     const oneIll = () => this.#withOneIll(chosen, others);
     const story = this.#random.pick([
@@ -81,7 +69,10 @@ class IllnessRun {
     let isNamed = false;
     const watch = (): void => {
       for (const { raft, problems } of sound.flatMap(({ process }) => process?.status ?? [])) {
-        this.#expect(raft.electionTimeoutMs === ELECTION_MS, "a sound box has raised its election timeout");
+        this.#story.expect(
+          raft.electionTimeoutMs === ELECTION_MS,
+          "a sound box has raised its election timeout",
+        );
         isNamed ||= problems.some(({ subject }) => subject === `n${ill.number}`);
       }
     };
@@ -89,11 +80,11 @@ class IllnessRun {
     for (let period = 0; period < 2; period++) {
       const sales = await this.#countSales(RECOVERY_MS, () => {
         watch();
-        this.#expect(this.#leader !== ill, "the ill box leads");
+        this.#story.expect(this.#story.leader !== ill, "the ill box leads");
       });
-      this.#expect(sales >= PACE_MIN * 2 * normal, `${sales} sales instead of ${2 * normal}`);
+      this.#story.expect(sales >= PACE_MIN * 2 * normal, `${sales} sales instead of ${2 * normal}`);
     }
-    this.#expect(isNamed, "no status names the ill box");
+    this.#story.expect(isNamed, "no status names the ill box");
   }
 
   async #withOneDeadAndOneSlow(slow: SiteBox, dead: SiteBox): Promise<void> {
@@ -114,7 +105,7 @@ class IllnessRun {
     const delayMs = this.#random.between(60, 300);
     const follow = (): void => {
       for (const box of boxes) this.#delay(box, 0);
-      if (this.#leader) this.#delay(this.#leader, delayMs);
+      if (this.#story.leader) this.#delay(this.#story.leader, delayMs);
       world.at(POLL_MS, NOBODY, follow);
     };
     this.#site.log(NOBODY, `every leader's packets take ${Math.round(delayMs)} ms`);
@@ -124,7 +115,7 @@ class IllnessRun {
 
   async #expectSteady(living: readonly SiteBox[]): Promise<void> {
     for (const box of living) void this.#sell(box, 5 * SALE_EVERY_MS);
-    await this.#sleep(ADAPTING_MS);
+    await this.#story.sleep(ADAPTING_MS);
     const terms = new Set<number>();
     let longestMs = 0;
     const sales = await this.#countSales(ADAPTING_MS, () => {
@@ -133,9 +124,9 @@ class IllnessRun {
         longestMs = Math.max(longestMs, raft.electionTimeoutMs);
       }
     });
-    this.#expect(longestMs > ELECTION_MS, "no election timeout has grown");
-    this.#expect(sales >= 2 * living.length, `only ${sales} sales`);
-    this.#expect(terms.size <= 2, `leadership goes round in circles, through ${terms.size} terms`);
+    this.#story.expect(longestMs > ELECTION_MS, "no election timeout has grown");
+    this.#story.expect(sales >= 2 * living.length, `only ${sales} sales`);
+    this.#story.expect(terms.size <= 2, `leadership goes round in circles, through ${terms.size} terms`);
   }
 
   /** Returns a function that slows a box down as far as the longest election timeout still allows for. */
@@ -191,17 +182,10 @@ class IllnessRun {
     }
   }
 
-  /** The leader of the highest term. */
-  get #leader(): SiteBox | undefined {
-    const states = this.#site.boxes.map(({ process }) => process?.status.raft);
-    const term = Math.max(...states.map((state) => (state?.role === "leader" ? state.term : 0)));
-    return this.#site.boxes[states.findIndex((state) => state?.role === "leader" && state.term === term)];
-  }
-
   /** A till, which makes one sale after another until the run ends. */
   async #sell(box: SiteBox, everyMs = SALE_EVERY_MS): Promise<void> {
     for (;;) {
-      const pause = this.#sleep(everyMs);
+      const pause = this.#story.sleep(everyMs);
       try {
         await box.process?.write(SALE_TIMEOUT_MS);
         this.#sales.set(box, (this.#sales.get(box) ?? 0) + 1);
@@ -216,19 +200,9 @@ class IllnessRun {
   async #countSales(ms: number, watch = (): unknown => null): Promise<number> {
     this.#sales.clear();
     for (let leftMs = ms; leftMs > 0; leftMs -= POLL_MS) {
-      await this.#sleep(POLL_MS);
+      await this.#story.sleep(POLL_MS);
       watch();
     }
     return [...this.#sales.values()].reduce((sum, sales) => sum + sales, 0);
-  }
-
-  #sleep(ms: number): Promise<void> {
-    return new Promise((resolve) => this.#site.world.at(ms, NOBODY, resolve));
-  }
-
-  #expect(isMet: boolean, what: string): void {
-    const { world, boxes } = this.#site;
-    if (!isMet)
-      throw new Stuck(`at ${Math.round(world.nowMs)} ms of an illness, ${what}: ${boxes.join(" / ")}`);
   }
 }

@@ -11,6 +11,7 @@ import { StreamWatch } from "./checks/stream-watch.ts";
 import { type Counts, Tally } from "./checks/tally.ts";
 import { ValueWatch } from "./checks/value-watch.ts";
 import { type FailureKind, failureKindOf, Violation } from "./checks/violation.ts";
+import { runDamage } from "./damage-run.ts";
 import { Chaos, HINT_MS_MAX, HINT_MS_MIN } from "./faults/chaos.ts";
 import { DamageChaos } from "./faults/damage-chaos.ts";
 import { drawFaultMix } from "./faults/fault-mix.ts";
@@ -55,8 +56,8 @@ const FAULT_PHASE_MS_MIN = 8_000;
 const FAULT_PHASE_MS_MAX = 60_000;
 
 /**
- * Runs one seed: the scenarios of founding, availability, illness, the fence and updates, and then a cluster with a fault phase and a recovery
- * phase. The result depends only on the seed and on the code under test.
+ * Runs one seed: the scenarios of founding, availability, illness, damage, the fence and updates, and then a cluster with a fault phase and a
+ * recovery phase. The result depends only on the seed and on the code under test.
  */
 export async function runSeed(seed: number, log: RunLog | null): Promise<SeedResult> {
   const earlyError =
@@ -64,6 +65,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     (await runAvailability(seed, log)) ??
     // This scenario takes as long as the rest of a seed together.
     (seed % 3 === 0 ? await runIllness(seed, log) : null) ??
+    (seed % 3 === 1 ? await runDamage(seed, log) : null) ??
     (await runFence(seed, log)) ??
     (await runTurns(seed, log));
   const random = new SimRandom(seed);

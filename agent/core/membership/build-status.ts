@@ -283,6 +283,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
       votersReachable: reachable.length,
       impaired: problems.filter((ids) => !mayStandIn(ids)).length,
       forked: problems.filter((ids) => ids.includes("logs-conflict")).length,
+      empty: problems.filter((ids) => ids.includes("no-node-can-send-a-snapshot")).length,
       hasLeader: replica.leader !== null,
       isFull: replica.leader !== null && isFull(problemsAt(input, nodeIdOf(replica.leader))),
       cutOff: findCutOff(input.node.broker, input.links) ?? findRemoval(mismatches),

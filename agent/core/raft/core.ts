@@ -27,6 +27,8 @@ export interface RaftOptions {
   readonly limits: RaftLimits;
   /** Returns a float in [0, 1). This is the only source of randomness. */
   readonly random: () => number;
+  /** False while the state machine has been lost, and the log does not reach back far enough to rebuild it. See `Core.mayCampaign`. */
+  readonly hasStateMachine: () => boolean;
   /** The upper bound of the random amount that is added to `Core.freshTerm` at startup. Use 0 in tests that expect exact term numbers. */
   readonly termLeapMax: number;
   /** `base`, `entries` and `hardState` are the contents of the durable log. */
@@ -60,6 +62,7 @@ export class Core {
   nowMs = 0;
   readonly #configurations: ConfigurationHistory;
   readonly #random: () => number;
+  readonly #hasStateMachine: () => boolean;
   #term: number;
   #vote: MemberId | null;
   #commit: number;
@@ -86,6 +89,7 @@ export class Core {
     this.pace = new Pace(options.timing);
     this.limits = options.limits;
     this.#random = options.random;
+    this.#hasStateMachine = options.hasStateMachine;
     this.log = new EntryLog(options.base, options.entries);
     this.#configurations = new ConfigurationHistory(options.configuration);
     this.#configurations.append(options.entries);
@@ -184,9 +188,12 @@ export class Core {
    * have the removal entry yet, and may then be unable to elect a leader among themselves (Raft thesis 4.2.2).
    *
    * A forked member (see `forkedTerm`) must not win by its own vote alone, because it would then overwrite the others' history.
+   *
+   * A member that has lost its state machine only votes. As the leader, it could neither serve clients nor send a snapshot.
    */
   get mayCampaign(): boolean {
-    if (this.nowMs >= this.#hangsMs(this.outbox.hardStateDurableUpTo)) return false;
+    if (!this.#hasStateMachine() || this.nowMs >= this.#hangsMs(this.outbox.hardStateDurableUpTo))
+      return false;
     if (this.forkedTerm !== null && hasQuorum(this.configuration, (voter) => voter === this.id)) return false;
     if (this.isVoter) return true;
     const { index, previous } = this.#configurations;

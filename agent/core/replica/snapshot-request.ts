@@ -27,6 +27,8 @@ export interface RequestingMember {
   readonly id: MemberId;
   readonly leader: MemberId | null;
   readonly configuration: Configuration;
+  /** The reachable nodes that announce a replica. A member that has lost its databases has usually lost `configuration` with them. */
+  readonly replicaNodes: readonly string[];
   /** The log starts after this index. */
   readonly baseIndex: number;
   readonly commitIndex: number;
@@ -65,9 +67,9 @@ export function snapshotSources(request: SnapshotRequest, member: RequestingMemb
   const leader = request.reason === "behind" ? request.leader : member.leader;
   const others =
     request.reason === "diverged"
-      ? referenceSources(request.reference, member)
-      : membersOf(member.configuration);
-  const nodes = [...(leader === null ? [] : [leader]), ...others].map(nodeIdOf);
+      ? referenceSources(request.reference, member).map(nodeIdOf)
+      : [...[...membersOf(member.configuration)].map(nodeIdOf), ...member.replicaNodes];
+  const nodes = leader === null ? others : [nodeIdOf(leader), ...others];
   // Exclude this node, which may still be in the configuration under an earlier member ID.
   return [...new Set(nodes)].filter((node) => node !== nodeIdOf(member.id));
 }

@@ -30,9 +30,10 @@ export class NodeStorage implements MemberStorage {
   }
 
   /**
-   * Opens the log and the databases. Rejects with `log-lost`, `log-corrupt`, `log-behind-store` or `log-unproven` if this member ID must
-   * not be used again. Rejects with `store-damaged` if the databases are corrupt and the log cannot rebuild them. Other errors pass
-   * through. After a rejection, nothing is open and the log is unchanged. `owner` is notified if the store fails later.
+   * Opens the log and the databases. Rejects with `log-lost`, `log-corrupt` or `log-behind-store` if this member ID must not be used
+   * again. If the databases are corrupt, rejects with `log-unproven` after a crash, or with `store-damaged` if the log cannot rebuild them.
+   * Other errors pass through. After a rejection, nothing is open and the log is unchanged. `owner` is notified if the store
+   * fails later.
    */
   open(owner: StoreOwner = {}): Promise<Storage> {
     const opening = this.#open(owner);

@@ -17,6 +17,8 @@ interface HealthInput {
   readonly impaired: number;
   /** The number of impaired voters whose log conflicts with the leader's. They do not count towards a quorum. */
   readonly forked: number;
+  /** The number of impaired voters that have lost their database, and can get no snapshot. They vote for no node that could lead. */
+  readonly empty: number;
   readonly hasLeader: boolean;
   /** True if the leader is low on disk space. The leader then hands over to a voter with more free space, if there is one. */
   readonly isFull: boolean;
@@ -33,24 +35,26 @@ export interface Health
 
 /** Counts the failures that the cluster still tolerates, and finds the problems that follow from the number of voters. */
 export function assessHealth(input: HealthInput): Health {
-  const { nodes, voters, votersReachable, impaired, forked, hasLeader, isFull, cutOff } = input;
+  const { nodes, voters, votersReachable, impaired, forked, empty, hasLeader, isFull, cutOff } = input;
   const quorum = Math.floor(voters / 2) + 1;
-  const hasQuorum = votersReachable - forked >= quorum;
+  const hasQuorum = votersReachable - forked - (hasLeader ? 0 : empty) >= quorum;
   const failuresTolerated = hasQuorum ? Math.max(0, votersReachable - impaired - quorum) : -1;
   const counts = { voters, votersReachable, failuresTolerated };
   const count = countVoters(counts);
   if (!hasQuorum) {
-    const conflicts = forked === 0 ? "" : `, ${forked} of them with a conflicting log`;
+    const faults =
+      (forked === 0 ? "" : `, ${forked} of them with a conflicting log`) +
+      (empty === 0 ? "" : `, ${empty} of them without a database`);
     // A node that is cut off must not advise a recovery, because the others may be working without it.
     const remedy = cutOff === null ? undefined : "Reconnect this node to the others.";
     const problem = createProblem(
       "there-is-no-quorum",
       "cluster",
-      `${count} are reachable${conflicts}.`,
+      `${count} are reachable${faults}.`,
       remedy,
     );
     return {
-      outage: `no quorum: ${count}${conflicts}`,
+      outage: `no quorum: ${count}${faults}`,
       problems: [problem, ...(cutOff ? [cutOff] : [])],
       ...counts,
     };

@@ -162,7 +162,12 @@ const LOG_FULL_MS = 10_000;
 function addReplicaProblems(replica: ReplicaStatus, add: AddProblem): void {
   const { replicaFault, replicaDamage, snapshotLackBytes, snapshot, entryWait, appliedIndex, stalledMs } =
     replica;
-  if (replicaFault !== null) add(...FAULTS[replicaFault]);
+  if (replicaFault === "empty" && replica.leader === null && snapshot === null)
+    add(
+      "no-node-can-send-a-snapshot",
+      `This node has lost its database, and needs a snapshot from a node that has log entry ${replica.firstIndex - 1}.`,
+    );
+  else if (replicaFault !== null) add(...FAULTS[replicaFault]);
   else if (snapshot !== null)
     add("a-node-is-catching-up", "This node fell too far behind, and is downloading a snapshot.");
   else if (isBehind(replica))

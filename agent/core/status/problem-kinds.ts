@@ -146,6 +146,15 @@ export const PROBLEM_KINDS = {
     prevents: ["stand in", "lead"],
     ...FREE_SPACE,
   },
+  "no-node-can-send-a-snapshot": {
+    severity: "warning",
+    summary: "has lost its database, and no reachable node can replace it",
+    prevents: ["stand in", "lead"],
+    remedy:
+      "Bring the missing boxes back. If they are permanently lost, run `trivet recover` on another node, which gives up the writes that it lacks.",
+    deskRemedy:
+      "Have the missing boxes' power and cables checked. Only if they are permanently lost, run `trivet --site SITE recover --node NAME` for another node, which gives up the writes that it lacks.",
+  },
   "a-disk-is-failing": {
     severity: "warning",
     summary: "has a failing disk",

@@ -72,6 +72,7 @@ export class ServiceTrio {
       const replica = new Replica({
         scope: replicaScope,
         entryRefusal: () => null,
+        replicaNodes: () => [],
         disk: { poll: async () => null, watermarkBytes: 0 },
         clusterId: "one",
         memberId: memberIds[nth] ?? "",

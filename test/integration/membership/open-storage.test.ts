@@ -134,20 +134,12 @@ async function reopen(t: Test, path: string) {
   return { data, opening, state };
 }
 
-t.test("damaged databases stay where they are until a quorum of others holds the data", async (t) => {
+t.test("a node whose databases are damaged keeps its log and its member ID, and asks nobody", async (t) => {
   const path = await newMember(t, { isCompacted: true });
   await spoil(path);
   const before = await contentOf(path);
   const { data, opening, state } = await reopen(t, path);
   const { memberId } = data;
-  await until("it logs why it waits", DEADLINE_MS, async () => {
-    return state.damage?.waitsFor.includes("no quorum of the others") === true ? true : null;
-  });
-  t.match(state.damage?.error, { code: "store-damaged" });
-  t.strictSame(await contentOf(path), before, "it may be the last copy");
-  t.notOk((await readdir(path)).includes("quarantine"));
-
-  state.hasQuorum = true;
   const { store, recovered } = await opening;
   t.equal(state.damage, null);
   t.equal(data.memberId, memberId, "its log still has its promises");
@@ -155,21 +147,6 @@ t.test("damaged databases stay where they are until a quorum of others holds the
   t.equal(store.applied.index, 0, "entries that the log lacks must be fetched");
   const [slot = ""] = await readdir(join(path, "quarantine"));
   t.strictSame(await contentOf(join(path, "quarantine", slot)), before, "the damaged data is quarantined");
-});
-
-t.test("if the log later turns out to be damaged too, the node becomes a new member", async (t) => {
-  const path = await newMember(t, { isCompacted: true });
-  await spoil(path);
-  const { data, opening, state } = await reopen(t, path);
-  const { memberId } = data;
-  await until("it waits", DEADLINE_MS, async () => (state.damage === null ? null : true));
-  for (const name of await readdir(join(path, "raft"))) await writeFile(join(path, "raft", name), "short");
-  state.hasQuorum = true;
-  const { recovered } = await opening;
-  t.equal(state.damage, null);
-  t.not(data.memberId, memberId, "its promises may be lost");
-  t.strictSame(recovered.entries, []);
-  t.equal((await readdir(join(path, "quarantine"))).length, 2);
 });
 
 t.test("damaged databases that can be rebuilt from the log need no confirmation", async (t) => {

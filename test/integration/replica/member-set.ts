@@ -93,6 +93,7 @@ export class MemberSet {
       timing: TIMING,
       logRetainBytes: RETAIN_BYTES,
       entryRefusal: () => null,
+      replicaNodes: () => [],
       disk: { poll: async () => null, watermarkBytes: 0 },
       isFounder: voters !== null,
       onFailed: (error) => this.failures.push(error),

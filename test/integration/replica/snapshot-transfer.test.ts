@@ -32,7 +32,7 @@ function request(members: MemberSet, from: string, method: string, body: Uint8Ar
 }
 
 async function open(members: MemberSet, from: string, minIndex = 0, clusterId = "one"): Promise<string> {
-  const body = OPEN_REQUEST.encode({ clusterId, minIndex });
+  const body = OPEN_REQUEST.encode({ clusterId, minIndex, base: { index: 0, term: 0 } });
   return OPEN_RESPONSE.decode(await request(members, from, SNAPSHOT_OPEN, body)).id;
 }
 
@@ -199,6 +199,7 @@ testMembers("a receiver stays active while it fetches the entries that it missed
     raft,
     transport: members.network.transportOf("a".repeat(32)),
     assertIntact: () => undefined,
+    learnCommitted: () => undefined,
   });
   const id = await open(members, "e");
   for (const name of ["app.db", "state.db"] as const) {

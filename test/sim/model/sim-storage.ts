@@ -39,6 +39,7 @@ export class SimStorage implements DamagedData {
   readonly #options: SimStorageOptions;
   #hadDiskFault = false;
   #hadStoreFault = false;
+  #isLogWhole = false;
   #log: DurableLog | null = null;
   #store: ModelStore | null = null;
 
@@ -77,10 +78,11 @@ export class SimStorage implements DamagedData {
       check(mayBeGone, () => `node ${machine.number} finds its log empty`);
       throw logLost(data.disk.path, "the log is blank");
     }
+    this.#isLogWhole = content.base.index === 0;
     if (data.files.isDamaged) {
       const damage = new TrivetError("store-damaged", "The databases of the model are damaged.");
       if (!wasClosed && this.clusterId !== null) throw logUnproven(damage);
-      if (content.base.index > 0) throw damage;
+      if (!this.#isLogWhole) throw damage;
       this.#renewFiles();
     }
     const store = this.#openStore();
@@ -115,9 +117,9 @@ export class SimStorage implements DamagedData {
   }
 
   async quarantineDatabases(): Promise<string> {
-    this.#checkExpendable();
     await this.#recordWritten();
-    this.#data.renewFiles();
+    if (this.#isLogWhole) this.#renewFiles();
+    else this.#data.renewFiles();
     return "elsewhere";
   }
 

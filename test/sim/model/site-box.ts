@@ -9,14 +9,14 @@ import { logLost } from "../../../agent/core/membership/data/data-directory-erro
 import type { MemberStorage, Storage, StoreOwner } from "../../../agent/core/membership/data/open-storage.ts";
 import { Membership } from "../../../agent/core/membership/lifecycle/membership.ts";
 import { NO_NOTE, type ScoreNote } from "../../../agent/core/placement/score-note.ts";
-import { assertOneHistory, isBlank } from "../../../agent/core/replica/consensus/log-startup.ts";
+import { assertOneHistory, isBlank, logUnproven } from "../../../agent/core/replica/consensus/log-startup.ts";
 import { DiskWatch } from "../../../agent/core/replica/disk-state.ts";
 import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { Services } from "../../../agent/core/status/service.ts";
 import { StallTimer } from "../../../agent/core/store/worker/stall-timer.ts";
 import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
-import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { PROVISIONAL_KEYS } from "../../harness/provisional-keys.ts";
 import { BusRefusals } from "../faults/bus-refusals.ts";
 import { diskFaults } from "../faults/disk-faults.ts";
@@ -45,6 +45,7 @@ const HEAR_MS = 200;
 /** How long a broker keeps the presence of a box that hangs or has lost power. */
 const KEEPALIVE_MS = 5_000;
 const SERVICE_RESTART_MS = 2_000;
+const SALE = { kind: OBJECT_KIND, namespace: "", name: "sale" };
 
 /** What all boxes of a run share. */
 export interface Site {
@@ -65,7 +66,7 @@ export interface Site {
 interface Crash {
   readonly isPowerCut?: boolean;
   /** With `disk`, the box keeps nothing but its key. */
-  readonly loses?: "log" | "disk" | null;
+  readonly loses?: "log" | "databases" | "disk" | null;
 }
 
 /** A box with a real `Membership`. It starts brand-new, without a cluster. */
@@ -155,6 +156,7 @@ export class SiteBox {
     this.clock.wake();
     this.#disk.data.crash(random, isPowerCut);
     if (loses === "log") this.#disk.data.loseLog();
+    if (loses === "databases") this.#disk.data.files.isDamaged = true;
     if (loses === "disk") this.#disk.wipe();
     world.at(awayMs, this.number, () => this.start());
   }
@@ -324,11 +326,13 @@ class SiteProcess implements MemberStorage {
   }
 
   /** Resolves once a write through this process is acknowledged. Rejects like `ObjectsService.write`. */
-  async write(timeoutMs: number): Promise<void> {
-    const key = { kind: OBJECT_KIND, namespace: "", name: "sale" };
-    await this.#objects.write([{ kind: "put", key, body: Uint8Array.of(1), revision: null }], {
-      timeoutMs,
-    });
+  async write(timeoutMs: number, body: Uint8Array = Uint8Array.of(1)): Promise<void> {
+    await this.#objects.write([{ kind: "put", key: SALE, body, revision: null }], { timeoutMs });
+  }
+
+  /** Resolves with the body of the last write. Rejects like `ObjectsService.get`. */
+  async read(timeoutMs: number): Promise<Uint8Array | undefined> {
+    return (await this.#objects.get(SALE, { level: "linearizable", timeoutMs })).object?.body;
   }
 
   run(): void {
@@ -351,8 +355,16 @@ class SiteProcess implements MemberStorage {
       onFault: () => undefined,
     });
     const logger = { log: () => undefined };
-    const { content, open } = await DurableLog.read({ directory: data.disk, logger, segmentBytes: 4096 });
+    const { content, wasClosed, open } = await DurableLog.read({
+      directory: data.disk,
+      logger,
+      segmentBytes: 4096,
+    });
     if (isBlank(content) && !this.#directory.mayBeBlank) throw logLost(data.disk.path, "the log is blank");
+    if (data.files.isDamaged) {
+      const damage = new TrivetError("store-damaged", "The databases of the model are damaged.");
+      throw wasClosed ? damage : logUnproven(damage);
+    }
     const store = this.#openStore(onFailed);
     assertOneHistory(store, content);
     const { log, recovered } = await open();

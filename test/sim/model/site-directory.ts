@@ -19,6 +19,7 @@ type Kept = Pick<
   | "beganLog"
   | "finishRejoin"
   | "pruneQuarantine"
+  | "quarantineDatabases"
   | "promiseTo"
 >;
 
@@ -103,6 +104,11 @@ export class SiteDirectory implements Kept {
 
   get mayBeBlank(): boolean {
     return this.clusterId === null || this.#disk.record.rejoin === "empty";
+  }
+
+  async quarantineDatabases(): Promise<string> {
+    await this.#write({}, () => this.#disk.data.renewFiles());
+    return "elsewhere";
   }
 
   async pruneQuarantine(): Promise<void> {

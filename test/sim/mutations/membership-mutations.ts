@@ -1,6 +1,6 @@
 import type { Mutation } from "./mutation.ts";
 
-/** Each mutation breaks one of the properties of `runAvailability` or `runIllness`. */
+/** Each mutation breaks one of the properties of `runAvailability`, `runIllness` or `runDamage`. */
 export const MEMBERSHIP_MUTATIONS: readonly Mutation[] = [
   {
     name: "shrink three voters to one",
@@ -63,5 +63,28 @@ export const MEMBERSHIP_MUTATIONS: readonly Mutation[] = [
     stops: true,
     find: "roundTrips.waitedMs(nowMs), writeMs",
     replace: "0",
+  },
+  {
+    name: "wait for a quorum of others, although only the databases are damaged",
+    file: "core/membership/data/open-storage.ts",
+    seeds: 30,
+    stops: true,
+    find: "if (deadline.hasPassed) return false;",
+    replace: ";",
+  },
+  {
+    name: "elect a node that lacks writes, because the voter has lost its databases",
+    file: "core/raft/roles.ts",
+    seeds: 60,
+    find: "const isComplete =",
+    replace: "const isComplete = (core.log.base.index > 0 && !core.mayCampaign) ||",
+  },
+  {
+    name: "look for a snapshot only at the members, which were lost with the databases",
+    file: "core/replica/snapshot-request.ts",
+    seeds: 100,
+    stops: true,
+    find: "...member.replicaNodes",
+    replace: "...[]",
   },
 ];

@@ -101,8 +101,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "discard damaged data without asking the other members",
     file: "core/membership/data/open-storage.ts",
-    find: "await untilExpendable({ ...options, nodeId: identity.nodeId, clusterId, onWait }, memberId);",
-    replace: ";",
+    find: "await untilExpendable({ ...options, onWait }, data.memberId, waitMs)",
+    replace: "waitMs > 0",
     seeds: 200,
   },
   {

@@ -90,6 +90,7 @@ for (const { up, down, leader, tolerates, says, impaired = 0, forked = 0, full =
       votersReachable: up.length,
       impaired,
       forked,
+      empty: 0,
       hasLeader: leader,
       isFull: full,
       cutOff: null,

@@ -110,7 +110,7 @@ t.test("a damaged node waits until the leader confirms, then becomes a learner",
     },
   };
   let isExpendable = false;
-  const expendable = untilExpendable(options, c).then(() => {
+  const expendable = untilExpendable(options, c, Number.POSITIVE_INFINITY).then(() => {
     isExpendable = true;
   });
   await waitFor(/no leader is reachable/);
@@ -161,7 +161,7 @@ t.test("a damaged node waits until the leader confirms, then becomes a learner",
 
   announce(leader, A, "one");
   members = { voters: [a, b], outgoing: [], learners: [] };
-  await untilExpendable(options, c);
+  t.ok(await untilExpendable(options, c, DEADLINE_MS));
   t.strictSame(await join(c2), { kind: "joined" });
   t.strictSame(admitted, [C], "a node that the cluster does not know is a new one");
 });

@@ -91,6 +91,7 @@ export class Member {
     this.#startedMs = nowMs;
     this.#raft = new Raft({
       ...{ id: this.id, timing: this.#options.timing, random: this.#options.random },
+      hasStateMachine: () => true,
       termLeapMax: this.#options.termLeapMax ?? 0,
       limits: this.#options.limits ?? DEFAULT_RAFT_LIMITS,
       ...{ base: baseOf(this.disk), entries: [...entries], configuration },

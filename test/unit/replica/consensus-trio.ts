@@ -60,6 +60,7 @@ export class Trio {
         recovered: isFounder ? await foundCluster(log, memberIds) : recovered,
         configuration: NO_CONFIGURATION,
         isFounder,
+        hasStateMachine: () => true,
         log,
         entryRefusal: () => (this.full.has(nth) ? "There is no room." : null),
         transport: this.network.transportOf(NODES[nth] ?? ""),

@@ -41,7 +41,7 @@ export const FORMAT_1 = {
     "820084070142da7a02",
     "8200820820",
   ],
-  "snapshot requests": ["82616307"],
+  "snapshot requests": ["83616307820702"],
   "snapshot manifests": ["826131848207028206488283816176808080818203018283000a62303083010a623030"],
   "chunk requests": ["846131010203"],
   "member reports": ["8a616d0102030400f4f5f481820542da7a"],

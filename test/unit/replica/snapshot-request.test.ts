@@ -16,6 +16,7 @@ const MEMBER: RequestingMember = {
   id: c,
   leader: b,
   configuration: { voters: [a, b, c], outgoing: [], learners: [] },
+  replicaNodes: [],
   baseIndex: 40,
   commitIndex: 50,
   appliedIndex: 45,

@@ -200,7 +200,7 @@ pin("reads", READ_REQUEST, [
   { level: "none", request: { kind: "kv-hash", at: 1, from: data, hash: 2 } },
   { level: "none", request: { kind: "kv-leases", id: -1 } },
 ]);
-pin("snapshot requests", OPEN_REQUEST, [{ clusterId: "c", minIndex: 7 }]);
+pin("snapshot requests", OPEN_REQUEST, [{ clusterId: "c", minIndex: 7, base: position }]);
 pin("snapshot manifests", OPEN_RESPONSE, [{ id: "1", manifest }]);
 pin("chunk requests", CHUNK_REQUEST, [{ id: "1", name: "state.db", offset: 2, length: 3 }]);
 pin("member reports", MEMBER_REPORT, [

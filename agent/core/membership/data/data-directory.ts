@@ -264,8 +264,8 @@ export class DataDirectory {
   }
 
   /**
-   * Quarantines the databases, but keeps the log and the member ID. Call this only if the log can rebuild the databases, or if a quorum of
-   * other nodes has confirmed that it holds the data. Resolves with the quarantine path.
+   * Quarantines the databases, but keeps the log and the member ID. Call this only if the log or another member can rebuild the databases.
+   * Resolves with the quarantine path.
    */
   async quarantineDatabases(): Promise<string> {
     const path = await moveToQuarantine(this.path, await this.#newSlot(), DATABASE_DATA);

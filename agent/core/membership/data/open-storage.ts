@@ -2,7 +2,6 @@ import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import type { Clock } from "../../../platform/clock.ts";
 import type { ErrorCode } from "../../../platform/errors.ts";
-import type { Random } from "../../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import type { ReplicaCensus } from "../../replica/health/replica-census.ts";
@@ -46,40 +45,21 @@ export interface DamagedData
   readonly identity: Pick<Identity, "nodeId">;
 }
 
-/** A way to continue without the damaged data, once a quorum of other nodes has confirmed that it holds the data. */
-interface Remedy {
-  readonly found: string;
-  /** Quarantines the damaged data, and resolves with its new path. */
-  readonly apply: (data: DamagedData, random: Random) => Promise<string>;
-  readonly applied: string;
-  /** The source that the operator should restore from if no other node has the data. */
-  readonly restoreWith: string;
-}
-
-/** The node rejoins as a new member. The old member must stay silent, because it may have forgotten its votes and acknowledgements. */
-const ANOTHER_MEMBER: Remedy = {
-  found: "This node has stopped voting: its log is corrupt or cannot be verified.",
-  apply: (data, random) => data.beginIncarnation(random),
-  applied: "A quorum of other nodes has the data. Rejoining as a new member.",
-  restoreWith: "the old app.db, which may lack the last few seconds of writes",
+/**
+ * For each error of `open` that a node can repair: how long it waits for the other nodes to confirm that they can do without it.
+ *
+ * - A damaged log may have lost votes and acknowledgements, so its member must never speak again. The node waits for as long as it takes.
+ * - If only the databases are damaged, the log still has the member's promises. The member goes on at once, and the site may need its vote.
+ * - Databases that a power cut has damaged point to a card that ignores syncs, so the log may have lost its end. A new member is safer, but
+ *   is not worth an outage: the node trusts its log, as after any other power cut, if the others have no quorum without it.
+ */
+const WAIT_MS: Partial<Record<ErrorCode, number>> = {
+  "log-behind-store": Number.POSITIVE_INFINITY,
+  "log-corrupt": Number.POSITIVE_INFINITY,
+  "log-lost": Number.POSITIVE_INFINITY,
+  "log-unproven": 10_000,
+  "store-damaged": 0,
 };
-
-/** The node keeps its member ID and fetches a snapshot. This is safe because the log still has its votes and acknowledgements. */
-const ANOTHER_REPLICA: Remedy = {
-  found: "This node is out of service: its databases are corrupt and cannot be rebuilt from its log.",
-  apply: (data) => data.quarantineDatabases(),
-  applied: "A quorum of other nodes has the data. Fetching a snapshot.",
-  restoreWith: "your newest backup",
-};
-
-/** Maps the error code from opening the storage to its remedy. */
-const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
-  ["log-behind-store", ANOTHER_MEMBER],
-  ["log-corrupt", ANOTHER_MEMBER],
-  ["log-lost", ANOTHER_MEMBER],
-  ["log-unproven", ANOTHER_MEMBER],
-  ["store-damaged", ANOTHER_REPLICA],
-]);
 
 interface OpenOptions extends Omit<Context, "scope">, Pick<Requester, "bus" | "signal"> {
   readonly open: () => Promise<Storage>;
@@ -89,50 +69,65 @@ interface OpenOptions extends Omit<Context, "scope">, Pick<Requester, "bus" | "s
 }
 
 /**
- * Opens the storage. If it is damaged and the cluster has other members, this function waits until a quorum of them is confirmed to hold
- * the data. It then quarantines the damaged part and tries again. The node ends up either as a new member with an empty log, or with empty
- * databases that are later filled from a snapshot. Damage that only shows up on the retry is handled the same way.
+ * Opens the storage. If it is damaged and the cluster has other members, this function quarantines the damaged part and tries again (see
+ * `WAIT_MS`). The node ends up either as a new member with an empty log, or as the same member with empty databases, which a snapshot
+ * fills later. Damage that only shows up on the retry is handled the same way.
  *
  * Rejects like `open`, and with the reason of `signal` if it aborts the wait.
  */
 export async function openOrRepairStorage(options: OpenOptions): Promise<Storage> {
-  const { open, data, random, logger, onDamage } = options;
-  // Try each remedy only once. If the same error comes back afterwards, repeating the remedy would not help.
-  for (const untried = new Map(REMEDIES); ; ) {
+  const { open, data, onDamage } = options;
+  // Repair each error only once. If it comes back afterwards, repeating the repair would not help.
+  for (const repaired = new Set<ErrorCode>(); ; ) {
     try {
       return await open();
     } catch (error) {
-      const { clusterId, hasOtherMembers, identity, memberId } = data;
-      const remedy = isTrivetError(error) ? untried.get(error.code) : undefined;
-      if (!isTrivetError(error) || remedy === undefined || clusterId === null) throw error;
-      if (!hasOtherMembers) throw lastReplica(error, remedy);
-      untried.delete(error.code);
-      // mark: membership: a member with damaged data waits for the others
-      logger.log("error", remedy.found, { reason: error.message });
-      const onWait = (waitsFor: string): void => onDamage({ error, waitsFor });
-      onWait("contacting the leader");
-      await untilExpendable({ ...options, nodeId: identity.nodeId, clusterId, onWait }, memberId);
-      const quarantine = await remedy.apply(data, random);
-      logger.log("warn", remedy.applied, { quarantine, member: data.memberId });
+      if (!isTrivetError(error) || repaired.has(error.code)) throw error;
+      const [{ clusterId, hasOtherMembers }, waitMs] = [data, WAIT_MS[error.code]];
+      if (waitMs === undefined || clusterId === null) throw error;
+      if (!hasOtherMembers) throw lastReplica(error);
+      repaired.add(error.code);
+      await repair({ ...options, nodeId: data.identity.nodeId, clusterId }, error, waitMs);
       onDamage(null);
     }
   }
 }
 
+async function repair(options: OpenOptions & Requester, error: TrivetError, waitMs: number): Promise<void> {
+  const { data, random, logger, onDamage } = options;
+  // mark: membership: a member has damaged data
+  logger.log("error", "This node is out of service: its data is corrupt.", { reason: error.message });
+  const onWait = (waitsFor: string): void => onDamage({ error, waitsFor });
+  onWait("contacting the leader");
+  if (await untilExpendable({ ...options, onWait }, data.memberId, waitMs)) {
+    const quarantine = await data.beginIncarnation(random);
+    const message = "A quorum of other nodes has the data. Rejoining as a new member.";
+    logger.log("warn", message, { quarantine, member: data.memberId });
+  } else {
+    const quarantine = await data.quarantineDatabases();
+    logger.log("warn", "Quarantined the corrupt databases. This node keeps its log and its vote.", {
+      quarantine,
+    });
+  }
+}
+
 /** Builds the error for a single-node cluster, where no other node has the data. */
-function lastReplica(error: TrivetError, { restoreWith }: Remedy): TrivetError {
-  const advice = `No other node has this data. Move the data directory aside, restart the agent, and run \`trivet restore\` with ${restoreWith}. Then create new tokens, and run \`trivet site join\` if the site is in a fleet.`;
+function lastReplica(error: TrivetError): TrivetError {
+  const source =
+    error.code === "store-damaged"
+      ? "your newest backup"
+      : "the old app.db, which may lack the last few seconds of writes";
+  const advice = `No other node has this data. Move the data directory aside, restart the agent, and run \`trivet restore\` with ${source}. Then create new tokens, and run \`trivet site join\` if the site is in a fleet.`;
   return new TrivetError(error.code, `${error.message} ${advice}`, { cause: error });
 }
 
 /**
- * A node recovers from damaged data without an operator:
+ * A node recovers from a damaged log without an operator:
  * 1. It sends `cluster/may-rejoin` to the leader.
  * 2. The leader commits an entry, and checks that a quorum without this node holds everything up to it (see `confirmQuorum`).
- * 3. Once the leader has confirmed that, the node quarantines the damaged data.
+ * 3. Once the leader has confirmed that, the node quarantines its data, and rejoins as a new member (see `join.ts`).
  *
- * A node with a damaged log then rejoins as a new member (see `join.ts`). If only its databases are damaged, it keeps its member ID. The
- * damaged data is not touched before the confirmation, because it could be the last replica.
+ * The data is not touched before the confirmation, because it could be the last replica.
  */
 const MAY_REJOIN = "cluster/may-rejoin";
 
@@ -165,11 +160,20 @@ export async function isExpendable(options: Requester, memberId: string): Promis
   return (await sendToLeader(options, MAY_REJOIN, memberId)).kind === "granted";
 }
 
-/** Resolves once the leader has confirmed that the cluster can do without the data of `memberId`. Rejects when aborted. */
-export async function untilExpendable(options: DamagedRequester, memberId: string): Promise<void> {
-  await retry(options, RETRY_MS, async () => {
+/**
+ * Resolves with true once the leader has confirmed that the cluster can do without the data of `memberId`, or with false if it has not
+ * after `waitMs`. Rejects when aborted.
+ */
+export function untilExpendable(
+  options: DamagedRequester,
+  memberId: string,
+  waitMs: number,
+): Promise<boolean> {
+  const deadline = new Deadline(options.clock, waitMs);
+  return retry(options, RETRY_MS, async () => {
+    if (deadline.hasPassed) return false;
     const response = await sendToLeader(options, MAY_REJOIN, memberId);
-    if (response.kind === "granted") return response;
+    if (response.kind === "granted") return true;
     options.onWait(response.reason);
     return AGAIN;
   });

@@ -26,7 +26,7 @@ import { controlMembership } from "../controller/membership-controller.ts";
 import { confirmQuorum, handleRejoinRequests } from "../data/open-storage.ts";
 import { allMembers, findIncarnations, isAmong } from "../member-sets.ts";
 import { isAutomaticWrite, isInternalWrite } from "../own-kinds.ts";
-import { announcedResources, peersIn } from "../presence.ts";
+import { announcedResources, peersIn, replicaHolders } from "../presence.ts";
 import { ClockWatch } from "./clock-watch.ts";
 import { upgradeFormatWhenAgreed } from "./cluster-format.ts";
 import { handleNewcomerRequests } from "./founding.ts";
@@ -51,7 +51,8 @@ export interface LocalData {
   readonly wallMs: number;
 }
 
-export interface MemberOptions extends Omit<ReplicaOptions, "transport" | "disk" | "entryRefusal"> {
+export interface MemberOptions
+  extends Omit<ReplicaOptions, "transport" | "disk" | "entryRefusal" | "replicaNodes"> {
   readonly bus: MemberBus;
   readonly diskWatch: DiskWatch;
   /** The node's epoch when this member started; see `MemberReportsOptions`. */
@@ -85,7 +86,9 @@ export class Member {
     this.#options = options;
     const disk = (): DiskState => diskWatch.state;
     const entryRefusal = (): string | null => (disk() === "critical" ? DISK_FULL : null);
-    this.replica = new Replica({ ...options, disk: diskWatch, entryRefusal, transport: bus });
+    const replicaNodes = () =>
+      replicaHolders(bus.peers(), clusterId, nodeIdOf(memberId)).map(({ nodeId }) => nodeId);
+    this.replica = new Replica({ ...options, disk: diskWatch, entryRefusal, replicaNodes, transport: bus });
     const { replica } = this;
     const parts = { ...options, replica, transport: bus };
     this.datastore = new LocalDatastore(parts);

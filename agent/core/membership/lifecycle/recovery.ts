@@ -140,6 +140,12 @@ export class Recovery {
     if (member === null && damage === null)
       throw new TrivetError("not-serving", "This node is starting and has not loaded its data yet.");
     const own = damage === null ? member?.localData : undefined;
+    // The asking node can repair this one, whose log then saves the writes that a recovery would give up.
+    if (member?.replica.state.fault === "empty" && !isBeyond(member.replica.raft.base, { term, index }))
+      throw new TrivetError(
+        "not-serving",
+        "This node is about to download a snapshot, and will then elect a leader.",
+      );
     const hasMore = own?.isUsable === true && isBeyond(own, { term, index });
     if (!hasMore) this.#promiseEndMs = clock.nowMs() + PROMISE_MS;
     return bool.encode(hasMore);

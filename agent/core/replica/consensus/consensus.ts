@@ -2,7 +2,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { ConfigurationTarget } from "../../raft/configuration-change.ts";
-import type { RestoredSnapshot } from "../../raft/core.ts";
+import type { RaftOptions, RestoredSnapshot } from "../../raft/core.ts";
 import { LostEntries } from "../../raft/follower.ts";
 import type { ChangeRefusal, ProposeResult } from "../../raft/leader.ts";
 import type { Message } from "../../raft/messages.ts";
@@ -47,6 +47,7 @@ export interface ConsensusOptions extends Context {
   /** This member has just founded the cluster, so no other member can be the leader. */
   readonly isFounder: boolean;
   readonly log: ReplicaLog;
+  readonly hasStateMachine: RaftOptions["hasStateMachine"];
   /** Returns the reason why entries must wait for space, or null if they may be written. */
   readonly entryRefusal: () => string | null;
   readonly transport: Transport;
@@ -101,6 +102,7 @@ export class Consensus {
       limits: options.raftLimits ?? DEFAULT_RAFT_LIMITS,
       termLeapMax: TERM_LEAP_MAX,
       random: () => random.float(),
+      hasStateMachine: options.hasStateMachine,
     });
     this.#writes = new LogWrites({
       ...options,
@@ -159,7 +161,7 @@ export class Consensus {
     return this.#input(() => this.#raft.read(id));
   }
 
-  /** Records that the leader reported `position` as committed. */
+  /** Records that another member reported `position` as committed. */
   learnCommitted(position: LogPosition): void {
     this.#input(() => this.#raft.learnCommitted(position));
   }

@@ -167,7 +167,7 @@ export function assertOneHistory(store: StorePositions, recovered: StartupLog): 
 }
 
 /**
- * Returns the error for databases that are corrupt after an unclean shutdown. The log then cannot be trusted either, because only the
+ * Returns the error for databases that are corrupt after an unclean shutdown. The log is then in doubt too, because only the
  * databases can prove that it is complete (see `assertOneHistory`). On an SD card that ignores syncs, one power cut can damage both.
  */
 export function logUnproven(damage: TrivetError): TrivetError {

@@ -36,6 +36,7 @@ export interface ReplicaOptions
   readonly store: Store;
   /** The disk that holds the log and the databases. */
   readonly disk: SnapshotManagerOptions["disk"];
+  readonly replicaNodes: SnapshotManagerOptions["replicaNodes"];
   /** When the log exceeds this size, its older half is dropped. A member that needs the dropped entries gets a snapshot. */
   readonly logRetainBytes: number;
   /** Called when the disk or the database fails, or an invariant breaks. The agent must restart. */
@@ -97,6 +98,7 @@ export class Replica {
       entryRefusal: () => options.entryRefusal() ?? this.#entryRefusal(),
       recovered: { ...recovered, hardState: { ...recovered.hardState, commit } },
       configuration: placedConfiguration(store.configuration),
+      hasStateMachine: () => this.state.fault !== "empty",
       onProgress: (changes) => this.#onProgress(changes),
       onSnapshotNeeded: (leader) => this.snapshots.needed(leader),
       onRestored: (position) => this.state.logRestored(position),
@@ -120,6 +122,7 @@ export class Replica {
       applier,
       logBytesMax: logBoundBytes(options.logRetainBytes),
       restore: (snapshot) => this.#restore(snapshot),
+      learnCommitted: (position) => consensus.learnCommitted(position),
       onForked: () => consensus.foundForked(),
       onInstalled: () => {
         for (const listener of this.#installedListeners) listener();

@@ -93,10 +93,10 @@ export class SnapshotDownload {
     this.#aborted.abort(reason);
   }
 
-  /** Asks for a snapshot that includes entry `minIndex`. Rejects with `busy` or `failed`, among others. */
-  async open(minIndex: number): Promise<OpenedSnapshot> {
+  /** Asks for a snapshot (see `OPEN_REQUEST`). Rejects with `busy` or `failed`, among others. */
+  async open(minIndex: number, base: LogPosition): Promise<OpenedSnapshot> {
     const { clusterId, raft } = this.#options;
-    const response = await this.#request(SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId, minIndex }), {
+    const response = await this.#request(SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId, minIndex, base }), {
       timeoutMs: OPEN_TIMEOUT_MS,
       silenceMs: OPEN_SILENT_TIMEOUTS * requestTimeoutMs(raft.timing),
       onWorking: () => this.#heard(),

@@ -36,8 +36,10 @@ const LOGGED_FAILURES = 8;
 
 export interface SnapshotManagerOptions
   extends ReplicaStateOptions,
-    Pick<SnapshotServerOptions, "clusterId" | "transport"> {
+    Pick<SnapshotServerOptions, "clusterId" | "transport" | "learnCommitted"> {
   readonly disk: Pick<DiskWatch, "poll" | "watermarkBytes">;
+  /** See `RequestingMember.replicaNodes`. */
+  readonly replicaNodes: () => readonly string[];
   /** The size that the log may reach while the replica applies nothing. */
   readonly logBytesMax: number;
   /** Called if the leader's snapshot lacks entries that this member has committed. */
@@ -210,7 +212,7 @@ export class SnapshotManager {
   /** Opens a snapshot at the source. Rejects if the snapshot does not fit on the disk, or contradicts this member's committed entries. */
   async #open({ request, download }: Attempt): Promise<OpenedSnapshot> {
     const { raft, onForked } = this.#options;
-    const opened = await download.open(minSnapshotIndex(request, this.#member()));
+    const opened = await download.open(minSnapshotIndex(request, this.#member()), raft.base);
     this.#offeredBytes = snapshotBytes(opened.manifest);
     if (!(await this.#fits(this.#offeredBytes))) {
       // mark: replica: a snapshot does not fit on the disk
@@ -315,11 +317,15 @@ export class SnapshotManager {
   }
 
   #member(): RequestingMember {
-    const { raft, applier, store } = this.#options;
+    const { raft, applier, store, replicaNodes } = this.#options;
     const { id, leader, configuration, base, commitIndex } = raft;
-    const { appliedIndex } = applier;
-    const { fault } = this.state;
-    const hasDamage = store.toleratedDamage !== null;
-    return { id, leader, configuration, baseIndex: base.index, commitIndex, appliedIndex, fault, hasDamage };
+    return {
+      ...{ id, leader, configuration, commitIndex },
+      replicaNodes: replicaNodes(),
+      baseIndex: base.index,
+      appliedIndex: applier.appliedIndex,
+      fault: this.state.fault,
+      hasDamage: store.toleratedDamage !== null,
+    };
   }
 }

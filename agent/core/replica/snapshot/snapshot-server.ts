@@ -13,7 +13,7 @@ import {
   snapshotBytes,
   snapshotGone,
 } from "../../store/data/snapshot.ts";
-import type { StoredConfiguration } from "../../store/data/types.ts";
+import type { LogPosition, StoredConfiguration } from "../../store/data/types.ts";
 import type { Store } from "../../store/store.ts";
 import { MEMBERSHIP_RECORD } from "../consensus/membership-record.ts";
 import { Deadline } from "../deadline.ts";
@@ -71,8 +71,11 @@ const manifest = where(
   ({ position, configuration }) => (configuration?.index ?? 0) <= position.index,
 );
 
-/** Asks for a snapshot that includes the log entry at `minIndex`. */
-export const OPEN_REQUEST = struct({ clusterId: text, minIndex: uint });
+/**
+ * Asks for a snapshot that includes the log entry at `minIndex`. The receiver's log starts after `base`, so that entry is committed. Without
+ * a leader, the source may have the entry but no other way to learn this.
+ */
+export const OPEN_REQUEST = struct({ clusterId: text, minIndex: uint, base: POSITION });
 export const OPEN_RESPONSE = struct<OpenedSnapshot>({ id: text, manifest });
 export const CHUNK_REQUEST = struct({
   id: text,
@@ -107,6 +110,7 @@ export interface SnapshotServerOptions extends Context {
   readonly store: Pick<Store, "openSnapshot" | "applied">;
   readonly transport: Transport;
   readonly raft: Pick<Raft, "base" | "commitIndex" | "peers" | "timing">;
+  readonly learnCommitted: (position: LogPosition) => void;
   /** Throws if this member's replica must not be sent to others. */
   readonly assertIntact: () => void;
 }
@@ -212,14 +216,17 @@ export class SnapshotServer {
   }
 
   async #open(from: string, body: Uint8Array, deadlineMs: number): Promise<Uint8Array> {
-    const { raft, clock, assertIntact } = this.#options;
-    const { clusterId, minIndex } = OPEN_REQUEST.decode(body);
+    const { raft, store, clock, assertIntact, learnCommitted } = this.#options;
+    const { clusterId, minIndex, base } = OPEN_REQUEST.decode(body);
     if (clusterId !== this.#options.clusterId)
       throw new TrivetError(
         "other-cluster",
         "Snapshot refused: the source node belongs to a different cluster.",
       );
     assertIntact();
+    learnCommitted(base);
+    // Check this first, because opening a snapshot reads both databases, and the receiver may go on asking for days.
+    if (store.applied.index < minIndex) throw tooOld(store.applied.index, minIndex);
     // A receiver that missed the response asks again. Reuse its transfer, so that the databases are not checksummed a second time.
     const isRepeated = this.#transfer?.receiver === from && this.#transfer.sentBytes === 0;
     const transfer = (isRepeated ? this.#transfer : null) ?? this.#begin(from);
@@ -235,10 +242,7 @@ export class SnapshotServer {
       // The snapshot must not be older than the start of this member's log, or the receiver could not fetch the entries that follow it.
       const usefulIndex = Math.max(minIndex, raft.base.index);
       if (transfer.index >= usefulIndex) return OPEN_RESPONSE.encode({ id: transfer.id, manifest: snapshot });
-      throw new TrivetError(
-        "failed",
-        `The source node is at log entry ${transfer.index}, but the snapshot must include entry ${usefulIndex}. Try the leader.`,
-      );
+      throw tooOld(transfer.index, usefulIndex);
     } catch (error) {
       if (this.#transfer === transfer) this.end("it could not be opened");
       throw error;
@@ -352,4 +356,11 @@ export class SnapshotServer {
     });
     transfer.snapshot = null;
   }
+}
+
+function tooOld(index: number, minIndex: number): TrivetError {
+  return new TrivetError(
+    "failed",
+    `The source node is at log entry ${index}, but the snapshot must include entry ${minIndex}. Try the leader.`,
+  );
 }
