@@ -20,8 +20,11 @@ export const SQL_MEMORY_BYTES = QUERY_MEMORY_MAX;
 /** `traits` has an element for each statement. */
 export type SqlProposal = SqlWrite & { readonly traits: readonly WriteTraits[] };
 
+/** `scans` is the result of `checkKvRequest`. */
+export type KvProposal = KvWrite & { readonly scans: string };
+
 /** A write that travels in a batch. `invalid` is set if another node has accepted the write, but this node's validation has not. */
-export type BatchedWrite = (SqlProposal | KvWrite | StreamWrite) & { readonly invalid?: TrivetError };
+export type BatchedWrite = (SqlProposal | KvProposal | StreamWrite) & { readonly invalid?: TrivetError };
 
 /** A command that needs a log entry of its own. */
 type SingleCommand = Exclude<UnstampedCommand, { readonly kind: "batch" }>;
@@ -67,6 +70,16 @@ export function mayChangeSchema(proposal: Proposal): boolean {
   return proposal.kind === "sql" && proposal.traits.some((traits) => traits.mayChangeSchema);
 }
 
+/**
+ * Names the flow that a write belongs to. Flows take turns when writes are slow, as in fair queuing. A flow stands for a client, but is told
+ * by what the client sends: one program may open any number of connections to any node, and all programs of a box share an address. Writes
+ * that are known to be cheap have the flow "".
+ */
+export function flowOf(proposal: Proposal): string {
+  if (proposal.kind !== "sql") return proposal.kind === "kv" ? proposal.scans : "";
+  return [...new Set(proposal.traits.map(({ fingerprint }) => fingerprint))].join(";");
+}
+
 /** The request with which a follower forwards a command. Only the leader of `term` may accept it. */
 export const PROPOSE_REQUEST = struct<{
   readonly term: number;
@@ -92,7 +105,8 @@ export function checkSubmission(command: UnstampedCommand, deadlines: Batch["dea
       return checkProposal(write);
     } catch (error) {
       if (!isTrivetError(error)) throw error;
-      return { traits: [], invalid: error, ...write } as BatchedWrite;
+      const unchecked = { traits: [], scans: "", invalid: error };
+      return { ...unchecked, ...write };
     }
   };
   const writes = command.writes.slice(
@@ -126,8 +140,8 @@ export function checkProposal(proposal: Write | SingleCommand): Proposal {
       return proposal;
     case "kv":
       try {
-        checkKvRequest(proposal.method, proposal.request);
-        return proposal;
+        const { kind, method, request } = proposal;
+        return { kind, method, request, scans: checkKvRequest(method, request) };
       } catch (error) {
         throw error instanceof KvError ? new TrivetError(error.code, error.message) : error;
       }

@@ -115,8 +115,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "propose during another write's dry run",
     file: "core/replica/member/proposer.ts",
-    find: "return this.#isDraining || this.#isBraked(request) ||",
-    replace: "return this.#isBraked(request) ||",
+    find: "if (this.#dryRunning !== null) return true;",
+    replace: ";",
     seeds: 150,
   },
   {

@@ -9,7 +9,7 @@ import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 
-/** Tests when batches are sent. The test plays the leader, and names each write by a letter. */
+/** Tests when batches are sent. The test plays the leader, and names each write by a letter. Capitals are a flow of their own. */
 
 interface Sent {
   readonly names: string;
@@ -45,7 +45,12 @@ function setUp(t: Test) {
     for (const name of names)
       void batcher
         .write(
-          { kind: "kv", method: "put", request: Buffer.alloc(bytes, name) },
+          {
+            kind: "kv",
+            method: "put",
+            request: Buffer.alloc(bytes, name),
+            scans: /[A-Z]/.test(name) ? "range" : "",
+          },
           new Deadline(clock, timeoutMs),
         )
         .then(
@@ -131,9 +136,9 @@ t.test(
     write("b");
     t.equal(await after(49), "a");
     t.equal(await after(1), "a b");
-    for (const name of "123456") await after(50).then(() => write(name));
+    for (const name of "12") await after(50).then(() => write(name));
     const full = await after(50);
-    t.equal(full, "a b 1 2 3 4 5 6");
+    t.equal(full, "a b 1 2");
     write("c", 500);
     await after(499);
     t.strictSame(ends, {});
@@ -169,3 +174,20 @@ t.test(
     t.strictSame(ends, { a: "store-busy", b: "b", c: "timeout" });
   },
 );
+
+t.test("once a batch is cut short or slow, each flow has batches of its own", async (t) => {
+  const { sent, write, after } = setUp(t);
+  write("ABaC");
+  t.equal(await after(0), "ABaC");
+  sent[0]?.apply(1);
+  t.equal(await after(0), "ABaC BC a");
+  sent[2]?.apply();
+  for (const name of "DEF") {
+    write(name);
+    await after(50);
+  }
+  write("Gb");
+  t.equal(await after(50), "ABaC BC a D E F b", "a flow that has reached its limit holds up no other");
+  sent[1]?.apply();
+  t.match(await after(50), / b G$/);
+});

@@ -5,7 +5,7 @@ import type { TrivetError } from "../../../platform/trivet-error.ts";
 import { batchLength } from "../../replica/batch-weight.ts";
 import type { Deadline } from "../../replica/deadline.ts";
 import type { Applied, Progress } from "../../replica/member/proposals.ts";
-import type { Batch, BatchedWrite } from "../../replica/proposal.ts";
+import { type Batch, type BatchedWrite, flowOf } from "../../replica/proposal.ts";
 import { overloaded, writeTimeout } from "../../replica/sql-errors.ts";
 import type { CommandResult, Write } from "../../store/data/types.ts";
 
@@ -18,12 +18,13 @@ const OVERTAKE_MS = 50;
 /** After a round with this many writers, the next batch waits up to `lingerMs` for as many, because busy clients write again at once. */
 const LINGER_WRITERS_MIN = 4;
 /**
- * More than one batch is in flight only while a batch is slow. The stream has only one: a sale then waits for at most one batch of messages
- * from each box, and a box's steps are applied in order. The stream does not linger, because devices send at their own pace.
+ * More than one batch is in flight only while a batch is slow. `inFlightMax` applies to each flow. The stream has only one batch: a sale then
+ * waits for at most one batch of messages from each box, and a box's steps are applied in order. The stream does not linger, because devices
+ * send at their own pace.
  */
 const PACE = {
-  sql: { inFlightMax: 8, lingerMs: 2 },
-  kv: { inFlightMax: 8, lingerMs: 2 },
+  sql: { inFlightMax: 4, lingerMs: 2 },
+  kv: { inFlightMax: 4, lingerMs: 2 },
   stream: { inFlightMax: 1, lingerMs: 0 },
 };
 
@@ -37,6 +38,7 @@ interface WriteBatcherOptions extends Pick<Context, "scope" | "clock"> {
 
 interface Waiting {
   readonly write: BatchedWrite;
+  readonly flow: string;
   readonly deadline: Deadline;
   readonly resolve: (result: CommandResult) => void;
   readonly reject: (error: unknown) => void;
@@ -50,6 +52,8 @@ interface Waiting {
  *
  * - The leader may take only the first few writes. It says which of the others it refuses, and the rest are sent again.
  * - A batch lasts until the latest deadline of its writes. Each other write fails at its own, and the leader refuses it from then on.
+ *
+ * Once a batch is slow or has been cut short, each flow (see `flowOf`) gets batches of its own, so that the leader can let them take turns.
  */
 export class WriteBatcher {
   readonly #options: WriteBatcherOptions;
@@ -57,8 +61,8 @@ export class WriteBatcher {
   #waiting: Waiting[] = [];
   /** The earliest deadline in `#waiting`. */
   #expiresMs = Number.POSITIVE_INFINITY;
-  #inFlight = 0;
-  /** The newest batch, while it is in flight. */
+  readonly #inFlight = new Set<readonly Waiting[]>();
+  /** The newest round, while it is in flight. A round is the batches that are sent together. */
   #newest: { readonly sentMs: number } | null = null;
   #linger = { writers: 0, endMs: 0 };
   #isFlushDue = false;
@@ -73,7 +77,7 @@ export class WriteBatcher {
   write(write: BatchedWrite, deadline: Deadline): Promise<CommandResult> {
     if (this.#waiting.length >= WAITING_MAX) return Promise.reject(overloaded());
     return new Promise((resolve, reject) => {
-      this.#waiting.push({ write, deadline, resolve, reject });
+      this.#waiting.push({ write, flow: flowOf(write), deadline, resolve, reject });
       this.#expiresMs = Math.min(this.#expiresMs, deadline.atMs);
       this.#schedule();
     });
@@ -83,7 +87,7 @@ export class WriteBatcher {
   get #sendMs(): number {
     // A closed scope has no timers, so no write may wait. `propose` knows which error they get.
     if (this.#options.scope.isClosed) return Number.NEGATIVE_INFINITY;
-    if (this.#inFlight >= PACE[this.#options.of].inFlightMax) return Number.POSITIVE_INFINITY;
+    if (!this.#waiting.some(this.#hasRoom())) return Number.POSITIVE_INFINITY;
     if (this.#newest !== null) return this.#newest.sentMs + OVERTAKE_MS;
     return this.#waiting.length < this.#linger.writers ? this.#linger.endMs : Number.NEGATIVE_INFINITY;
   }
@@ -106,33 +110,55 @@ export class WriteBatcher {
     this.#isFlushDue = false;
     this.#timer.cancel();
     if (nowMs >= this.#expiresMs) this.#waiting = withoutExpired(this.#waiting, notStarted);
-    if (nowMs >= this.#sendMs && this.#waiting.length > 0) void this.#send(this.#takeBatch(), nowMs);
+    if (nowMs >= this.#sendMs && this.#waiting.length > 0) void this.#sendRound(this.#takeBatches(), nowMs);
     this.#expiresMs = earliestMs(this.#waiting);
     this.#schedule();
   };
 
-  #takeBatch(): readonly Waiting[] {
-    return this.#waiting.splice(
-      0,
-      batchLength(this.#waiting, ({ write }) => write),
-    );
+  /** Returns a test for whether a write's flow may send another batch. */
+  #hasRoom(): (waiting: Waiting) => boolean {
+    const { of, scope } = this.#options;
+    const flows = scope.isClosed ? [] : [...this.#inFlight].map(([first]) => first?.flow);
+    return ({ flow }) => flows.filter((each) => each === flow).length < PACE[of].inFlightMax;
   }
 
-  async #send(batch: readonly Waiting[], sentMs: number): Promise<void> {
+  #takeBatches(): readonly (readonly Waiting[])[] {
+    const ready = this.#waiting.filter(this.#hasRoom());
+    const groups = this.#inFlight.size === 0 ? [ready] : groupByFlow(ready);
+    const batches = groups.map((group) =>
+      group.slice(
+        0,
+        batchLength(group, ({ write }) => write),
+      ),
+    );
+    const taken = new Set(batches.flat());
+    this.#waiting = this.#waiting.filter((waiting) => !taken.has(waiting));
+    return batches;
+  }
+
+  async #sendRound(batches: readonly (readonly Waiting[])[], sentMs: number): Promise<void> {
     const sent = { sentMs };
     this.#newest = sent;
-    this.#inFlight += 1;
-    if (batch.length > 1) {
-      // mark: write-batcher: writes share a batch
-    }
-    for (let open = batch; open.length > 0; )
-      open = withoutExpired(await this.#attempt(open), this.#options.notStarted);
-    this.#inFlight -= 1;
+    await Promise.all(batches.map((batch) => this.#send(batch)));
     if (this.#newest === sent) this.#newest = null;
-    const writers = batch.length + this.#waiting.length;
+    const writers = batches.flat().length + this.#waiting.length;
     if (writers >= LINGER_WRITERS_MIN)
       this.#linger = { writers, endMs: this.#options.clock.nowMs() + PACE[this.#options.of].lingerMs };
     this.#schedule();
+  }
+
+  /** Resolves once every write of the batch is settled. */
+  async #send(batch: readonly Waiting[]): Promise<void> {
+    if (batch.length > 1) {
+      // mark: write-batcher: writes share a batch
+    }
+    this.#inFlight.add(batch);
+    const left = withoutExpired(await this.#attempt(batch), this.#options.notStarted);
+    this.#inFlight.delete(batch);
+    const resent = groupByFlow(left).map((group) => this.#send(group));
+    // This flow may have room again, although its round goes on.
+    if (this.#inFlight.size > 0) this.#schedule();
+    await Promise.all(resent);
   }
 
   /** Proposes the writes as one batch, and settles those that it can. Returns the others, which are certain not to have been applied. */
@@ -173,6 +199,12 @@ function settle(batch: readonly Waiting[], { result: [result], refusals = [] }: 
     }
     return refusal === null;
   });
+}
+
+function groupByFlow(writes: readonly Waiting[]): readonly (readonly Waiting[])[] {
+  const groups = new Map<string, Waiting[]>();
+  for (const write of writes) groups.get(write.flow)?.push(write) ?? groups.set(write.flow, [write]);
+  return [...groups.values()];
 }
 
 /** Rejects the writes whose deadline has passed, and returns the others. */

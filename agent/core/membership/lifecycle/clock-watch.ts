@@ -1,10 +1,12 @@
 import type { Context } from "../../../platform/async/context.ts";
-import { uint } from "../../../platform/encoding/codec.ts";
+import { struct, uint } from "../../../platform/encoding/codec.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
+import { SLOWED_MS_MAX } from "../../replica/consensus/log-time.ts";
 import type { Transport } from "../../replica/ports.ts";
 
-/** The request for another node's wall clock time. It also carries the sender's time. */
+/** The request for another node's `READING`. It also carries the sender's. */
 const METHOD = "clock";
+const READING = struct({ wallMs: uint, trust: uint });
 const TIMEOUT_MS = 2_000;
 const TICK_MS = 5_000;
 /** The interval between polls of another node's clock. It can be long, because a node whose clock jumps notifies the others. */
@@ -12,98 +14,166 @@ const POLL_MS = 300_000;
 const JUMP_MS_MIN = 1_000;
 /** Clocks disagree if they are at least this far apart. Synchronized clocks are much closer. */
 const OFF_MS_MIN = 60_000;
+/** For this long after the start, a jump may only be the system restoring the time of its last shutdown. */
+const BOOTING_MS = 60_000;
 
-interface ClockWatchOptions extends Omit<Context, "random"> {
+/** How far a clock is trusted, least first. */
+const TRUST = {
+  /** The clock is behind the last write, and nothing speaks for it. A box without a battery boots like this. */
+  behind: 0,
+  plausible: 1,
+  /** Since the agent started, the clock has agreed with the cluster's time, or has been set. So it may take that time back. */
+  confirmed: 2,
+  synchronized: 3,
+} as const;
+
+export interface ClockWatchOptions extends Omit<Context, "random"> {
   readonly bus: Pick<Transport, "request" | "handle">;
   readonly nodeId: string;
   /** Returns the other reachable nodes of the cluster. */
   readonly others: () => readonly string[];
+  /** Returns the timestamp of the last write that this node knows of. */
+  readonly lastWriteMs: () => number;
+  /** Only a leader knows that no write is later than its `lastWriteMs`. */
+  readonly isLeader: () => boolean;
+  /** Resolves with true if the system's clock has been set from the network. Never rejects. */
+  readonly isClockSynchronized: () => Promise<boolean>;
+}
+
+interface KnownClock {
+  /** The wall clock minus this node's monotonic clock. */
+  readonly aheadMs: number;
+  readonly trust: number;
 }
 
 interface Poll {
   readonly atMs: number;
-  /** The peer's wall clock minus this node's monotonic clock; null until the peer has responded. */
-  aheadMs: number | null;
+  /** Null until the peer has responded. */
+  clock: KnownClock | null;
 }
 
-const NEVER_POLLED: Poll = { atMs: Number.NEGATIVE_INFINITY, aheadMs: null };
+const NEVER_POLLED: Poll = { atMs: Number.NEGATIVE_INFINITY, clock: null };
 
-interface KnownClock {
-  readonly id: string;
-  readonly aheadMs: number;
+interface Comparison {
+  /** The cluster's time minus this node's monotonic clock. */
+  readonly clusterMs: number;
+  /** The spread between the most trusted clocks if no majority of them agrees; otherwise 0. */
+  readonly apartMs: number;
 }
 
-/** Compares the wall clocks of the nodes. The time of the majority is considered correct. */
+/**
+ * Compares the wall clocks of the nodes, and derives the cluster's time from them. Only the most trusted clocks count (see `TRUST`), and
+ * among them the majority. If all clocks are behind the last write, time goes on from that write.
+ */
 export class ClockWatch {
   readonly #options: ClockWatchOptions;
   readonly #others = new Map<string, Poll>();
-  /** This node's wall clock minus its monotonic clock. */
-  #ownMs: number;
+  readonly #startedMs: number;
+  #own: KnownClock;
+  /** The last `Comparison.clusterMs`. */
+  #clusterMs = Number.NEGATIVE_INFINITY;
+  #syncCheckedMs = Number.NEGATIVE_INFINITY;
   #isOff = false;
 
   constructor(options: ClockWatchOptions) {
     const { bus, scope, clock } = options;
     this.#options = options;
-    this.#ownMs = clock.wallMs() - clock.nowMs();
+    this.#startedMs = clock.nowMs();
+    this.#own = { aheadMs: clock.wallMs() - clock.nowMs(), trust: TRUST.plausible };
     scope.defer(
       bus.handle(METHOD, async (from, body) => {
-        const known = this.#others.get(from);
-        if (known !== undefined) known.aheadMs = uint.decode(body) - clock.nowMs();
-        return uint.encode(clock.wallMs());
+        this.#others.set(from, { atMs: clock.nowMs(), clock: this.#decode(body) });
+        return this.#encodeOwn();
       }),
     );
     scope.every(TICK_MS, () => this.#tick(), 0);
   }
 
-  /** Returns how far the node's clock is ahead of the majority, or behind if negative. Returns 0 if it agrees or there is no majority. */
+  /** Returns the cluster's time, in milliseconds since 1970. That is this node's own wall clock, unless another is more trusted. */
+  wallMs(): number {
+    const { clock } = this.#options;
+    const { clusterMs } = this.#compare();
+    return clusterMs === this.#own.aheadMs ? clock.wallMs() : Math.floor(clock.nowMs() + clusterMs);
+  }
+
+  /** Returns how far the node's clock is ahead of the cluster's time, or behind if negative. Returns 0 if it agrees or that is unclear. */
   offMs(nodeId = this.#options.nodeId): number {
-    const { clocks, agreedMs } = this.#compare();
-    if (agreedMs === null) return 0;
-    const offMs = (clocks.find(({ id }) => id === nodeId)?.aheadMs ?? agreedMs) - agreedMs;
-    return Math.abs(offMs) < OFF_MS_MIN ? 0 : Math.round(offMs);
+    const { clusterMs, apartMs } = this.#compare();
+    const known = nodeId === this.#options.nodeId ? this.#own : this.#others.get(nodeId)?.clock;
+    const offMs = (known?.aheadMs ?? clusterMs) - clusterMs;
+    return apartMs !== 0 || Math.abs(offMs) < OFF_MS_MIN ? 0 : Math.round(offMs);
   }
 
-  /** The spread between the clocks if no majority agrees on the time; otherwise 0. */
+  /** See `Comparison`. */
   get apartMs(): number {
-    const { clocks, agreedMs } = this.#compare();
-    const times = clocks.map(({ aheadMs }) => aheadMs);
-    return agreedMs === null ? Math.round(Math.max(...times) - Math.min(...times)) : 0;
+    return this.#compare().apartMs;
   }
 
-  /** Returns the known clocks, and `agreedMs`: the majority's wall clock minus this node's monotonic clock, or null without a majority. */
-  #compare(): { readonly clocks: readonly KnownClock[]; readonly agreedMs: number | null } {
+  /** Call this when a node may have come up, so that its clock is known before the first write. */
+  nodesChanged(): void {
+    this.#pollOthers(POLL_MS);
+  }
+
+  #compare(): Comparison {
     this.#followOwn();
-    const clocks = [...this.#known, { id: this.#options.nodeId, aheadMs: this.#ownMs }];
-    const sorted = clocks.map(({ aheadMs }) => aheadMs).sort((a, b) => a - b);
-    // If a majority of the clocks agree, the median is one of them.
-    const middle = sorted[sorted.length >> 1] ?? 0;
-    const agreeing = sorted.filter((aheadMs) => Math.abs(aheadMs - middle) < OFF_MS_MIN);
-    return { clocks, agreedMs: agreeing.length > sorted.length / 2 ? middle : null };
+    const { clock, lastWriteMs } = this.#options;
+    const lastMs = lastWriteMs() - clock.nowMs();
+    const trustOf = ({ trust, aheadMs }: KnownClock): number =>
+      trust === TRUST.plausible && aheadMs < lastMs - SLOWED_MS_MAX ? TRUST.behind : trust;
+    const clocks = [this.#own, ...[...this.#others.values()].flatMap(({ clock }) => clock ?? [])];
+    const trust = Math.max(...clocks.map(trustOf));
+    const best = clocks.filter((each) => trustOf(each) === trust);
+    const comparison =
+      trust === TRUST.behind
+        ? { clusterMs: Math.max(lastMs, this.#clusterMs), apartMs: 0 }
+        : chooseAmong(best, this.#own);
+    this.#clusterMs = comparison.clusterMs;
+    const aheadMs = this.#own.aheadMs - comparison.clusterMs;
+    const isSettled = trust >= TRUST.confirmed || (trust === TRUST.plausible && this.#leadsAndHasHeardAll);
+    if (isSettled && aheadMs > -SLOWED_MS_MAX && aheadMs < OFF_MS_MIN) this.#raiseTrust(TRUST.confirmed);
+    return comparison;
   }
 
-  get #known(): readonly KnownClock[] {
-    return [...this.#others].flatMap(([id, { aheadMs }]) => (aheadMs === null ? [] : [{ id, aheadMs }]));
+  get #leadsAndHasHeardAll(): boolean {
+    const { isLeader, others } = this.#options;
+    return isLeader() && others().every((nodeId) => this.#others.get(nodeId)?.clock);
+  }
+
+  #raiseTrust(trust: number): void {
+    if (trust <= this.#own.trust) return;
+    this.#own = { ...this.#own, trust };
+    this.#pollOthers(0);
   }
 
   #tick(): void {
-    const { logger } = this.#options;
+    const { logger, scope } = this.#options;
     const offMs = this.offMs();
     // Poll often while this node's clock seems wrong. The other clocks may have changed too, which would make their recorded times stale.
     this.#pollOthers(offMs === 0 ? POLL_MS : TICK_MS);
-    if (this.#isOff === (offMs !== 0) || this.#known.length === 0) return;
+    scope.spawn(this.#checkSynchronized());
+    if (this.#isOff === (offMs !== 0) || this.#others.size === 0) return;
     this.#isOff = offMs !== 0;
-    if (this.#isOff)
-      logger.log("warn", "Clock skew: this node's clock disagrees with most other nodes.", { offMs });
+    if (this.#isOff) logger.log("warn", "Clock skew: this node's clock disagrees with the cluster's time.", { offMs });
     else logger.log("info", "This node's clock is back in sync with the other nodes.");
+  }
+
+  /** The check may start a program, so it is repeated only rarely, and after a jump. */
+  async #checkSynchronized(): Promise<void> {
+    const { clock, isClockSynchronized } = this.#options;
+    if (this.#own.trust === TRUST.synchronized || clock.nowMs() - this.#syncCheckedMs < POLL_MS) return;
+    this.#syncCheckedMs = clock.nowMs();
+    if (await isClockSynchronized()) this.#raiseTrust(TRUST.synchronized);
   }
 
   /** Discards the peers' times when this node's clock jumps, because the same cause may have changed their clocks too. */
   #followOwn(): void {
     const { clock } = this.#options;
-    const ownMs = clock.wallMs() - clock.nowMs();
-    const hasJumped = Math.abs(ownMs - this.#ownMs) >= JUMP_MS_MIN;
-    this.#ownMs = ownMs;
+    const aheadMs = clock.wallMs() - clock.nowMs();
+    const hasJumped = Math.abs(aheadMs - this.#own.aheadMs) >= JUMP_MS_MIN;
+    const wasSet = hasJumped && clock.nowMs() - this.#startedMs >= BOOTING_MS;
+    this.#own = { aheadMs, trust: Math.max(this.#own.trust, wasSet ? TRUST.confirmed : 0) };
     if (!hasJumped) return;
+    this.#syncCheckedMs = Number.NEGATIVE_INFINITY;
     this.#others.clear();
     this.#pollOthers(0);
   }
@@ -114,22 +184,44 @@ export class ClockWatch {
     const present = others();
     for (const nodeId of this.#others.keys()) if (!present.includes(nodeId)) this.#others.delete(nodeId);
     for (const nodeId of present) {
-      const { atMs, aheadMs } = this.#others.get(nodeId) ?? NEVER_POLLED;
-      if (clock.nowMs() - atMs >= (aheadMs === null ? Math.min(ms, TICK_MS) : ms)) void this.#poll(nodeId);
+      const { atMs, clock: known } = this.#others.get(nodeId) ?? NEVER_POLLED;
+      if (clock.nowMs() - atMs >= (known === null ? Math.min(ms, TICK_MS) : ms)) void this.#poll(nodeId);
     }
   }
 
   async #poll(nodeId: string): Promise<void> {
     const { bus, scope, clock } = this.#options;
-    const poll: Poll = { atMs: clock.nowMs(), aheadMs: this.#others.get(nodeId)?.aheadMs ?? null };
+    const poll: Poll = { atMs: clock.nowMs(), clock: this.#others.get(nodeId)?.clock ?? null };
     this.#others.set(nodeId, poll);
     const options = { timeoutMs: TIMEOUT_MS, signal: scope.signal };
     try {
-      const response = await bus.request(nodeId, METHOD, uint.encode(clock.wallMs()), options);
-      poll.aheadMs = uint.decode(response) - clock.nowMs();
+      poll.clock = this.#decode(await bus.request(nodeId, METHOD, this.#encodeOwn(), options));
     } catch (error) {
       // Ignore a failed request, since the node may have gone down.
       if (!isTrivetError(error)) throw error;
     }
   }
+
+  #encodeOwn(): Uint8Array {
+    return READING.encode({ wallMs: Math.max(0, this.#options.clock.wallMs()), trust: this.#own.trust });
+  }
+
+  #decode(body: Uint8Array): KnownClock {
+    const { wallMs, trust } = READING.decode(body);
+    return { aheadMs: wallMs - this.#options.clock.nowMs(), trust };
+  }
+}
+
+/** Chooses among equally trusted clocks, which may or may not include `own`. */
+function chooseAmong(clocks: readonly KnownClock[], own: KnownClock): Comparison {
+  const sorted = clocks.map(({ aheadMs }) => aheadMs).sort((a, b) => a - b);
+  // If a majority of the clocks agree, the median is one of them. Of two, it is the later one, since a clock that was never set is behind.
+  const middleMs = sorted[sorted.length >> 1] ?? 0;
+  const agrees = (aheadMs: number): boolean => Math.abs(aheadMs - middleMs) < OFF_MS_MIN;
+  const hasMajority = sorted.filter(agrees).length > sorted.length / 2;
+  const keepsOwn = clocks.includes(own) && (agrees(own.aheadMs) || (!hasMajority && own.trust >= TRUST.confirmed));
+  return {
+    clusterMs: keepsOwn ? own.aheadMs : middleMs,
+    apartMs: hasMajority ? 0 : Math.round(Math.max(...sorted) - Math.min(...sorted)),
+  };
 }

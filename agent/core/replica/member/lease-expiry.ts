@@ -3,10 +3,10 @@ import type { Timeout } from "../../../platform/async/scope.ts";
 import type { Clock } from "../../../platform/clock.ts";
 import type { KvLease } from "../../store/data/kv.ts";
 import { LEASE_REQUEST } from "../../store/data/kv-messages.ts";
-import type { KvWrite } from "../../store/data/types.ts";
 import type { Spaces } from "../../store/store.ts";
 import { SLOWED_MS_MAX } from "../consensus/log-time.ts";
 import { Deadline } from "../deadline.ts";
+import type { KvProposal } from "../proposal.ts";
 import { writeTimeout } from "../sql-errors.ts";
 import type { Leadership } from "./leadership.ts";
 import type { Proposer } from "./proposer.ts";
@@ -24,7 +24,7 @@ const STEP_MS_MIN = 1_000;
 const RENEWALS_AT_ONCE = 64;
 const TIMEOUT_MS = 5_000;
 
-const EXPIRE: KvWrite = { kind: "kv", method: "lease-expire", request: new Uint8Array(0) };
+const EXPIRE: KvProposal = { kind: "kv", method: "lease-expire", request: new Uint8Array(0), scans: "" };
 
 interface LeaseExpiryOptions extends Omit<Context, "random"> {
   readonly store: Spaces;
@@ -127,7 +127,11 @@ export class LeaseExpiry {
     while (toRenew.size > 0) {
       const ids = [...toRenew].slice(0, RENEWALS_AT_ONCE);
       const renewals = ids.map(
-        (id): KvWrite => ({ kind: "kv", method: "lease-keep-alive", request: LEASE_REQUEST.encode({ id }) }),
+        (id): KvProposal => ({
+          ...EXPIRE,
+          method: "lease-keep-alive",
+          request: LEASE_REQUEST.encode({ id }),
+        }),
       );
       for (const id of ids.slice(0, await this.#propose(renewals))) toRenew.delete(id);
     }
@@ -148,7 +152,7 @@ export class LeaseExpiry {
   }
 
   /** Proposes a batch, and resolves with the number of writes that were applied. A batch without writes is a barrier. */
-  async #propose(writes: readonly KvWrite[]): Promise<number> {
+  async #propose(writes: readonly KvProposal[]): Promise<number> {
     const { proposer, clock } = this.#options;
     const deadline = new Deadline(clock, TIMEOUT_MS);
     const batch = { kind: "batch", session: null, of: "kv", writes } as const;

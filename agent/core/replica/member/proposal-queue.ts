@@ -31,7 +31,7 @@ interface Waiting<Result> {
   readonly reject: (error: unknown) => void;
 }
 
-/** Requests that wait to enter the leader's log, in order of arrival. A request is rejected if it is still waiting at its deadline. */
+/** Requests that wait to enter the leader's log, first in, first out. A request is rejected if it is still waiting at its deadline. */
 export class ProposalQueue<Request extends { readonly deadline: Deadline }, Result> {
   readonly #options: ProposalQueueOptions;
   readonly #waiting = new Map<Request, Waiting<Result>>();
@@ -48,16 +48,18 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
     return this.#waiting.has(request);
   }
 
-  /** Iterates over the waiting requests, oldest first. The iterator also yields requests that are added during the iteration. */
+  /** Iterates over the waiting requests in order. The iterator also yields requests that are added or moved during the iteration. */
   requests(): IterableIterator<Request> {
     return this.#waiting.keys();
   }
 
   /** How long the oldest request other than `except` has waited, in milliseconds. 0 if there is none. */
   waitedMs(except: Request | null): number {
+    const nowMs = this.#options.clock.nowMs();
+    let oldestMs = nowMs;
     for (const [request, { sinceMs }] of this.#waiting)
-      if (request !== except) return this.#options.clock.nowMs() - sinceMs;
-    return 0;
+      if (request !== except) oldestMs = Math.min(oldestMs, sinceMs);
+    return nowMs - oldestMs;
   }
 
   /** Queues a request. The promise settles when `settle` or `reject` is called for it, or rejects with `store-busy` at its deadline. */
@@ -87,6 +89,14 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
 
   reject(request: Request, error: unknown): void {
     this.#take(request)?.reject(error);
+  }
+
+  /** Moves the matching requests behind all others, and keeps their order. */
+  moveToBack(matches: (request: Request) => boolean): void {
+    for (const [request, waiting] of [...this.#waiting].filter(([request]) => matches(request))) {
+      this.#waiting.delete(request);
+      this.#waiting.set(request, waiting);
+    }
   }
 
   #take(request: Request): Waiting<Result> | undefined {

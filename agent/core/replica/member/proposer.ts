@@ -3,7 +3,7 @@ import type { Waiters } from "../../../platform/async/waiters.ts";
 import { ownBytes } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { COMMAND, SEED_BYTES } from "../../store/command.ts";
-import { WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
+import { SLOW_CALL_MS, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
 import { requestBytes } from "../../store/data/result-budget.ts";
 import type {
   BatchCommand,
@@ -18,6 +18,7 @@ import type { LogTime } from "../consensus/log-time.ts";
 import type { Deadline } from "../deadline.ts";
 import {
   type Batch,
+  flowOf,
   isBarrier,
   isEmpty,
   mayChangeSchema,
@@ -109,7 +110,9 @@ interface Entering {
  *
  * wait until the log is applied -> dry run of the queued batches -> append the writes that passed -> ...
  *
- * Other commands and plain inserts (see `insertedBytesMax`) are appended immediately, unless other writes are waiting.
+ * An etcd request that scans a range needs no dry run, because the store limits it, but it too waits until the log is applied. So at most
+ * one slow write is in the log at a time. Afterwards its flow (see `flowOf`) goes to the back of the queue, and a write of another flow waits
+ * for only one of them. All other commands, and plain inserts (see `insertedBytesMax`), wait for nothing but a dry run in progress.
  *
  * Only the front of a batch enters the log, up to the first write that is refused. The sender learns this from the result, and sends the
  * rest again (see `WriteBatcher`).
@@ -129,6 +132,8 @@ export class Proposer {
   #isDraining = false;
   /** Non-null while a batch is waiting for its dry run or running it. Aborting the controller cancels the dry run. */
   #dryRunning: AbortController | null = null;
+  /** The flow of the latest slow write, until the queue is empty. */
+  #slowFlow: string | null = null;
   /** The index of the last entry that this member proposed and that may change the schema. */
   #schemaIndex = 0;
 
@@ -253,11 +258,12 @@ export class Proposer {
   }
 
   #mustQueue(request: Request): boolean {
-    if (isBarrier(request.proposal)) return this.#dryRunning !== null;
-    return this.#isDraining || this.#isBraked(request) || this.#needsDryRun(request);
+    if (this.#dryRunning !== null) return true;
+    if (isBarrier(request.proposal)) return false;
+    return this.#isBraked(request) || this.#needsDryRun(request) || findScan(request) !== null;
   }
 
-  /** Processes the queue until it is empty. Each iteration removes at least the oldest request. */
+  /** Processes the queue until it is empty. Each iteration removes at least the first request. */
   async #drain(): Promise<void> {
     const { waiters, brake } = this.#options;
     this.#isDraining = true;
@@ -266,43 +272,85 @@ export class Proposer {
         const isReleased = (): boolean => !this.#isBraked(request);
         while (!isReleased())
           await waiters.until(isReleased, msToEnter(request.deadline), () => timedOut(brake()));
-        if (this.#needsDryRun(request)) await this.#testAndAppend(request);
-        else this.#queue.settle(request, () => this.#appendNow(request));
+        const slowFlow = await (this.#needsDryRun(request)
+          ? this.#testAndAppend(request)
+          : this.#appendUntested(request));
+        if (slowFlow !== null) await this.#giveWay(slowFlow, request.term);
       } catch (error) {
         this.#queue.reject(request, error);
       }
     }
     this.#isDraining = false;
+    this.#slowFlow = null;
   }
 
-  /** Appends the queued batches that pass a dry run, and then the barriers that arrived meanwhile. */
-  async #testAndAppend(first: SqlRequest): Promise<void> {
+  /** Waits until a slow write is applied, and then lets all other flows go first. Cheap commands enter the log meanwhile. */
+  async #giveWay(slowFlow: string, term: number): Promise<void> {
+    // mark: replica: a slow write's flow gives way to the others
+    this.#slowFlow = slowFlow;
+    try {
+      await this.#settled(term);
+    } finally {
+      this.#queue.moveToBack((request) => this.#isSlow(request));
+    }
+  }
+
+  #isSlow({ proposal }: Request): boolean {
+    return this.#slowFlow !== null && proposalsOf(proposal).some((each) => flowOf(each) === this.#slowFlow);
+  }
+
+  /** Appends a command that needs no dry run. If it has a scan, which may be slow, resolves with the scan's flow. */
+  async #appendUntested(request: Request): Promise<string | null> {
+    const flow = findScan(request);
+    if (flow !== null) await this.#settled(request.term);
+    return this.#queue.settle(request, () => this.#appendNow(request)) && flow;
+  }
+
+  /**
+   * Appends the queued batches that pass a dry run, and then the cheap commands that arrived meanwhile. If the dry run was slow, resolves
+   * with the flow of its last write.
+   */
+  async #testAndAppend(first: SqlRequest): Promise<string | null> {
+    const { clock } = this.#options;
     this.#dryRunning = new AbortController();
     try {
       await this.#settled(first.term);
       if (this.#followClock()) await this.#settled(first.term);
-      if (!this.#queue.has(first)) return;
-      const candidates = this.#listCandidates();
-      let { passed, error } = await this.#dryRun(first, candidates, this.#dryRunning.signal);
-      for (const { request, stamp, writes } of candidates) {
-        const verdict = passed < writes.length ? { passed, error } : { passed: writes.length, error: null };
-        const proposed = this.#queue.settle(request, () => this.#append(request, stamp, verdict));
-        passed -= writes.length;
-        // If a write was left out, the later batches would see different data than in their dry run, so they stay in the queue.
-        if (proposed?.count !== writes.length || (passed === 0 && error === null)) break;
-      }
+      if (!this.#queue.has(first)) return null;
+      const [candidates, startMs] = [this.#listCandidates(first), clock.nowMs()];
+      const verdict = await this.#dryRun(first, candidates, this.#dryRunning.signal);
+      const isSlow = clock.nowMs() - startMs > SLOW_CALL_MS;
+      this.#appendPassed(candidates, verdict);
+      const last = candidates.flatMap(({ writes }) => writes)[
+        verdict.passed - (verdict.error === null ? 1 : 0)
+      ];
+      return isSlow && last !== undefined ? flowOf(last) : null;
     } finally {
       this.#dryRunning = null;
       for (const waiting of this.#queue.requests())
-        if (isBarrier(waiting.proposal)) this.#queue.settle(waiting, () => this.#appendNow(waiting));
+        if (!this.#mustQueue(waiting)) this.#queue.settle(waiting, () => this.#appendNow(waiting));
     }
   }
 
-  /** Returns the oldest queued SQL batches. A schema change has a dry run of its own, because different limits apply to it. */
-  #listCandidates(): readonly Candidate[] {
+  #appendPassed(candidates: readonly Candidate[], { passed, error }: Verdict): void {
+    for (const { request, stamp, writes } of candidates) {
+      const verdict = passed < writes.length ? { passed, error } : { passed: writes.length, error: null };
+      const proposed = this.#queue.settle(request, () => this.#append(request, stamp, verdict));
+      passed -= writes.length;
+      // If a write was left out, the later batches would see different data than in their dry run, so they stay in the queue.
+      if (proposed?.count !== writes.length || (passed === 0 && error === null)) break;
+    }
+  }
+
+  /**
+   * Returns the first queued SQL batches. A schema change has a dry run of its own, because different limits apply to it. The slow flow joins
+   * no other flow's dry run, whose writes would have to wait for it.
+   */
+  #listCandidates(first: SqlRequest): readonly Candidate[] {
     const [candidates, timeMs] = [[] as Candidate[], this.#timeMs()];
+    const mayJoin = (request: Request): boolean => this.#isSlow(first) || !this.#isSlow(request);
     let bytes = 0;
-    for (const request of [...this.#queue.requests()].filter(isSqlWrite)) {
+    for (const request of [...this.#queue.requests()].filter(isSqlWrite).filter(mayJoin)) {
       try {
         const { writes } = admit(request.proposal, UNTESTED, this.#refusal).admitted;
         const isAlone = writes.some(mayChangeSchema);
@@ -475,6 +523,12 @@ function sessionOf(command: Submission): SessionGuard | null {
   const writes = proposalsOf(command);
   const clients = writes.length === 1 && writes[0]?.kind === "sql" ? writes[0].session : null;
   return ("session" in command ? command.session : null) ?? clients ?? null;
+}
+
+/** Returns the flow of the first etcd request that scans a range, or null if the command has none. */
+function findScan({ proposal }: Request): string | null {
+  const scan = proposalsOf(proposal).find((each) => each.kind === "kv" && each.scans !== "");
+  return scan === undefined ? null : flowOf(scan);
 }
 
 function isSqlWrite(request: Request): request is SqlRequest {

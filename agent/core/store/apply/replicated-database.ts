@@ -45,6 +45,8 @@ interface Guarded {
 interface Executed {
   readonly results: CommandResult;
   readonly changes?: Changes;
+  /** The size of the data that the write has scanned. It counts like the results, so that a batch ends after one expensive write. */
+  readonly readBytes?: number;
 }
 
 interface Encoded extends EntryOutcome {
@@ -181,9 +183,9 @@ export abstract class ReplicatedDatabase {
   }
 }
 
-function encode({ results, changes = NO_CHANGES }: Executed): Encoded {
+function encode({ results, changes = NO_CHANGES, readBytes = 0 }: Executed): Encoded {
   const encoded = RESULTS.encode(results);
-  let bytes = encoded.byteLength;
+  let bytes = encoded.byteLength + readBytes;
   for (const change of changes.objects) bytes += changeBytes(change);
   for (const change of changes.kv) bytes += changeBytes(change);
   return { results, changes, bytes, encoded };

@@ -115,8 +115,8 @@ export class StateFile extends ReplicatedDatabase {
 
   writeKv(index: number, batch: BatchCommand<KvWrite>): EntryOutcome {
     return this.executeBatch(index, batch, ({ method, request }) => {
-      const { result, changes } = this.#kv.write(method, request, batch.timeMs);
-      return { results: [result], changes: { objects: [], kv: changes } };
+      const { result, changes, readBytes } = this.#kv.write(method, request, batch.timeMs);
+      return { results: [result], changes: { objects: [], kv: changes }, readBytes };
     });
   }
 

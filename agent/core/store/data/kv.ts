@@ -215,33 +215,54 @@ const REQUEST_BYTES_MAX = 1.5 * 1024 * 1024;
 export const REQUEST_FIELDS_MAX = 4_096;
 const TTL_S_MAX = 9_000_000_000;
 
-/** Throws a `KvError` or `malformed-protobuf` if the request must not enter the log. */
-export function checkKvRequest(method: KvMethod, request: Uint8Array): void {
+/**
+ * Throws a `KvError` or `malformed-protobuf` if the request must not enter the log. Otherwise names the parts of the request that scan an
+ * unknown number of keys, such as "compare range". Returns "" if there are none, so that the request's size bounds its cost.
+ */
+export function checkKvRequest(method: KvMethod, request: Uint8Array): string {
   if (request.byteLength > REQUEST_BYTES_MAX) throw new KvError("kv-too-large");
   switch (method) {
     case "put":
       checkPut(PUT_REQUEST.decode(request, REQUEST_FIELDS_MAX));
-      break;
-    case "delete-range":
-      requireKey(DELETE_RANGE_REQUEST.decode(request, REQUEST_FIELDS_MAX).key);
-      break;
-    case "txn":
-      checkTxn(TXN_REQUEST.decode(request, REQUEST_FIELDS_MAX));
-      break;
+      return "";
+    case "delete-range": {
+      const range = DELETE_RANGE_REQUEST.decode(request, REQUEST_FIELDS_MAX);
+      requireKey(range.key);
+      return isRange(range) ? method : "";
+    }
+    case "txn": {
+      const txn = TXN_REQUEST.decode(request, REQUEST_FIELDS_MAX);
+      checkTxn(txn);
+      return [...new Set(scansOf(txn))].sort().join(" ");
+    }
     case "compact":
       COMPACTION_REQUEST.decode(request, REQUEST_FIELDS_MAX);
-      break;
+      return "";
     case "lease-grant":
       if (LEASE_GRANT_REQUEST.decode(request, REQUEST_FIELDS_MAX).ttl > TTL_S_MAX)
         throw new KvError("kv-lease-ttl-too-large");
-      break;
+      return "";
     case "lease-revoke":
     case "lease-keep-alive":
       LEASE_REQUEST.decode(request, REQUEST_FIELDS_MAX);
-      break;
+      return method === "lease-revoke" ? method : "";
     case "lease-expire":
     case "raise-revision":
-      break;
+      return "";
+  }
+}
+
+function isRange({ rangeEnd }: KeyRange): boolean {
+  return rangeEnd.byteLength > 0;
+}
+
+function* scansOf({ compare, success, failure }: TxnRequest): Generator<string> {
+  if (compare.some(isRange)) yield "compare";
+  for (const { range, deleteRange, txn } of [...success, ...failure]) {
+    // A read at an old revision scans all later changes.
+    if (range !== null && (isRange(range) || range.revision > 0)) yield "range";
+    if (deleteRange !== null && isRange(deleteRange)) yield "delete-range";
+    if (txn !== null) yield* scansOf(txn);
   }
 }
 

@@ -57,8 +57,8 @@ export const QUERY_RESULT_LIMITS: ResultLimits = { rows: 100_000, bytes: 8 * 102
 /** Writes get lower limits than queries, because many of their results are in memory at once. Never change these: they affect results. */
 export const COMMAND_RESULT_LIMITS: ResultLimits = { rows: 10_000, bytes: 1024 * 1024 };
 /**
- * A batch runs no further write once its results and changes exceed this size, because they must fit in memory and in a bus message.
- * This limit affects results, so it must never change.
+ * A batch runs no further write once its results and changes exceed this size, because they must fit in memory and in a bus message. The
+ * keys that etcd requests have scanned count too. This limit affects results, so it must never change.
  */
 export const BATCH_RESULT_BYTES = 1024 * 1024;
 /** The worker sends its buffered command results once they reach this size. */

@@ -122,8 +122,8 @@ export class KeySpace {
     return isUnused ? 0 : this.#file.usedBytes - this.store.lingeringBytes;
   }
 
-  /** Applies the request atomically, in the file's open transaction. */
-  write(method: KvMethod, request: Uint8Array, timeMs: number): KvOutcome {
+  /** Applies the request atomically, in the file's open transaction. `readBytes` is its share of `WRITE_READ_BYTES_MAX`. */
+  write(method: KvMethod, request: Uint8Array, timeMs: number): KvOutcome & { readonly readBytes: number } {
     const { store } = this;
     this.#isWrite = true;
     this.#readBytes = 0;
@@ -136,12 +136,16 @@ export class KeySpace {
       });
       this.#file.run("RELEASE kv");
       store.sweep();
-      return { result: { kind: "kv", revision: store.revision, response }, changes };
+      return {
+        result: { kind: "kv", revision: store.revision, response },
+        changes,
+        readBytes: this.#readBytes,
+      };
     } catch (error) {
       if (!(error instanceof KvError)) throw error;
       this.#file.run("ROLLBACK TO kv");
       this.#file.run("RELEASE kv");
-      return { result: errorResult(error.code, error.message), changes: [] };
+      return { result: errorResult(error.code, error.message), changes: [], readBytes: this.#readBytes };
     }
   }
 

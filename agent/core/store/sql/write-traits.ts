@@ -6,6 +6,8 @@ export interface WriteTraits {
   readonly verb: SqlShape["verb"];
   /** The target table, in lower case. Null if there is none, if the name has a schema, or if the statement starts with WITH. */
   readonly table: string | null;
+  /** The statement's keywords and names. It is the same for statements that differ only in their values, as in `pg_stat_statements`. */
+  readonly fingerprint: string;
   /** True if the statement may delete or change existing rows. */
   readonly mayRemove: boolean;
   readonly mayChangeSchema: boolean;
@@ -31,11 +33,22 @@ export function readWriteTraits({ verb, tokens }: SqlShape): WriteTraits {
   return {
     verb,
     table: hasTable ? asciiLowerCase(tokens.text(tableAt)) : null,
+    fingerprint: readFingerprint(tokens),
     mayRemove,
     mayChangeSchema,
     isIndivisible: mayChangeSchema && !createsFromQuery,
     insert: hasTable && !mayRemove ? readPlainInsert(tokens.slice(tableAt + 1)) : null,
   };
+}
+
+/** The start of a statement is enough to tell it from the others of a program, and the rest may be a long list of values. */
+const FINGERPRINT_TOKENS_MAX = 200;
+
+function readFingerprint(tokens: SqlTokens): string {
+  const words = new Set<string>();
+  for (let at = 0; at < Math.min(tokens.length, FINGERPRINT_TOKENS_MAX); at++)
+    if (tokens.isName(at)) words.add(tokens.text(at));
+  return [...words].join(" ");
 }
 
 const REMOVING_VERBS: readonly string[] = ["DELETE", "DROP", "REPLACE", "UPDATE"];
