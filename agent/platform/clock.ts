@@ -30,6 +30,16 @@ export const systemClock: Clock = {
   },
 };
 
+/** Returns a clock that is like `clock`, but has another source for the time of day. */
+export function withWallTime(clock: Clock, wallMs: () => number): Clock {
+  return {
+    wallMs,
+    nowMs: () => clock.nowMs(),
+    setTimer: (delayMs, callback) => clock.setTimer(delayMs, callback),
+    defer: (callback) => clock.defer(callback),
+  };
+}
+
 /** Resolves after `ms`. Rejects with the signal's reason if `signal` is aborted first. */
 export function pause(clock: Clock, ms: number, signal?: AbortSignal): Promise<void> {
   return new Promise((resolve, reject) => {

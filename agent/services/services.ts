@@ -77,6 +77,11 @@ export async function startServices(core: Core): Promise<void> {
     if (service !== null) services.add(name, service);
     return service;
   };
+  /** For a service that compares the time of day with the timestamps of writes. */
+  const onClusterTime = (context: Context): Context => ({
+    ...context,
+    clock: node.cluster.membership.clusterClock,
+  });
   // Earlier services use these later ones. They get a function, which returns null until the later service has started.
   const later: Later = { api: () => api, kubernetes: () => kubernetes, backups: () => backups };
   let api: ApiServer | null = null;
@@ -88,10 +93,10 @@ export async function startServices(core: Core): Promise<void> {
   api = await add("api", (context) => serveApi(context, node));
   const { openNetwork: serveSql } = api;
   await add("maintenance", (context) => serveMaintenance(context, node));
-  await add("etcd", (context) => serveEtcd(context, node));
+  await add("etcd", (context) => serveEtcd(onClusterTime(context), node));
   const failover = await add("failover", (context) => runFailover(context, node, later));
-  const broker = await add(DEVICES, (context) => serveDevices(context, node, fleet));
-  await add("sweeper", (context) => sweepSessions(context, node, broker));
+  const broker = await add(DEVICES, (context) => serveDevices(onClusterTime(context), node, fleet));
+  await add("sweeper", (context) => sweepSessions(onClusterTime(context), node, broker));
   // Kubernetes reserves the ports that the agent listens on by now, so every service with a listener belongs above this line.
   kubernetes = await add("kubernetes", (context) =>
     runKubernetes(context, node, { serveSql, failover, updates }),

@@ -5,6 +5,7 @@ import { childContext } from "../../platform/async/context.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
+import { isClockSynchronized } from "../../platform/process/clock-sync.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
 import { Bus } from "../bus/bus.ts";
@@ -227,6 +228,7 @@ export function openCluster(
     keys,
     bus,
     diskWatch,
+    isClockSynchronized,
     scoreCard,
     services,
     onFailed,

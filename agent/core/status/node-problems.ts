@@ -127,7 +127,7 @@ export interface ExceededQuota {
 
 /** Each value is 0 if there is no problem. */
 export interface ClockState {
-  /** How far this node's clock is ahead of the majority, or behind if negative. */
+  /** How far this node's clock is ahead of the cluster's time, or behind if negative. */
   readonly offMs: number;
   /** See `ClockWatch.apartMs`. */
   readonly apartMs: number;
@@ -140,7 +140,7 @@ function addClockProblems({ offMs, apartMs, steppedBackMs }: ClockState, add: Ad
     const off = `${describeTime(Math.abs(offMs))} ${offMs > 0 ? "ahead of" : "behind"}`;
     add(
       "a-clock-is-wrong",
-      `This node's clock is ${off} most other nodes, so this node avoids becoming the leader.`,
+      `This node's clock is ${off} the cluster's time, so this node avoids becoming the leader.`,
     );
   }
   if (apartMs !== 0)

@@ -189,7 +189,7 @@ export class Group extends Outlet {
 
   /** Makes the group last as long as the session of any member does, even of one that is away (MQTT 5, 4.8.2). */
   #updateKeepers(session: Session): void {
-    const nowMs = Math.floor(this.scope.clock.wallMs());
+    const nowMs = Math.floor(this.#context.clock.wallMs());
     const all = new Map(session.keepers.map(({ key, untilMs }) => [key, untilMs]));
     for (const each of [...this.#left, ...this.#seats.values()])
       all.set(crc32(each.session), nowMs + each.expiryMs);

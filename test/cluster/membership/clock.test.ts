@@ -72,7 +72,7 @@ t.test("wrong clocks", async (t) => {
           raft.leader !== null && raft.leader.nodeId !== node.id && ownProblems({ node, problems }).length > 0
         );
       });
-      t.match(ownProblems(status), [/^This node's clock is 1 h ahead of most other nodes/]);
+      t.match(ownProblems(status), [/^This node's clock is 1 h ahead of the cluster's time/]);
       t.match(await runTrivet(["status", "--check", "--api", leader.url]), {
         code: 3,
         stdout: /^degraded: 3 of 3 voters, tolerates 1 more failure\n.*#a-clock-is-wrong$/ms,
@@ -102,5 +102,30 @@ t.test("wrong clocks", async (t) => {
         : null,
     );
     t.match((await leader.status()).raft.role, "leader");
+  });
+
+  await t.test("boxes that boot without a clock never date a write in the past", async (t) => {
+    const [, second, third] = agents;
+    if (second === undefined || third === undefined) throw new Error("too few agents");
+    const bootIn1970 = async (agent: AgentProcess): Promise<void> => {
+      await setClock(agent.name, YEAR_S / 12 - Math.floor(Date.now() / 1_000));
+      agent.start();
+    };
+    // The first node gets the longest log, so it is elected.
+    await third.kill();
+    await offBy();
+    for (const agent of [first, second]) await agent.kill();
+    third.start();
+    await bootIn1970(first);
+    await cluster.untilLed();
+    t.ok(isNear(await offBy(), 0), "while another box has the right time");
+
+    await third.kill();
+    await bootIn1970(second);
+    await cluster.untilLed();
+    t.ok(isNear(await offBy(), 0), "while no box has");
+    await first.untilStatus("reports its clock", (status) =>
+      ownProblems(status).some((text) => text.includes("behind the cluster's time")),
+    );
   });
 });

@@ -234,6 +234,7 @@ export class SimProcess {
       upgradeDelayMs: () => 5_000,
       feedLimits: env.mix.objects.limits,
       diskWatch,
+      isClockSynchronized: async () => false,
       createPlanner: (parts) =>
         policy === null
           ? new IdlePlanner(parts)

@@ -306,6 +306,7 @@ class SiteProcess implements MemberStorage {
         },
         report: { score: 50, legs: [], mayVote: true, obstacles: [], labels: {} } as never,
       },
+      isClockSynchronized: async () => false,
       brokers: () => [],
       names: () => new Map(),
       onLeft: () => undefined,

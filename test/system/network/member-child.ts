@@ -146,6 +146,7 @@ function takePart(clusterId: string, recovered: typeof opened.recovered, isFound
   member = new Member({
     scope,
     upgradeDelayMs: () => 3_600_000,
+    isClockSynchronized: async () => false,
     timing: {
       heartbeatMs: settings.heartbeatMs,
       electionMs: settings.electionTimeoutMs,

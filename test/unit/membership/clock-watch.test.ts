@@ -14,6 +14,9 @@ class Clocks {
   readonly aheadMs: number[];
   readonly watches: readonly ClockWatch[];
   readonly said: string[] = [];
+  readonly synchronized = new Set<number>();
+  /** How far the last write was ahead of the true time when the nodes started. */
+  writtenAheadMs = -HOUR_MS;
 
   constructor(...aheadMs: number[]) {
     this.aheadMs = aheadMs;
@@ -31,6 +34,9 @@ class Clocks {
         bus: this.network.transportOf(nodeId),
         nodeId,
         others,
+        lastWriteMs: () => 1_000 * HOUR_MS + this.writtenAheadMs,
+        isLeader: () => nth === 0,
+        isClockSynchronized: async () => this.synchronized.has(nth),
         scope: testScope(clock),
         clock,
         logger,
@@ -41,6 +47,12 @@ class Clocks {
   /** How far each thinks that its own clock is off, in minutes. */
   get off(): readonly number[] {
     return this.watches.map((watch) => Math.round(watch.offMs() / 60_000));
+  }
+
+  /** How far the cluster's time is off at the leader, in minutes. */
+  get ahead(): number {
+    const trueMs = 1_000 * HOUR_MS + this.#time.nowMs();
+    return Math.round(((this.watches[0]?.wallMs() ?? 0) - trueMs) / 60_000) + 0;
   }
 
   async pass(ms: number): Promise<void> {
@@ -105,3 +117,44 @@ t.test(
     }
   },
 );
+
+const NEVER_SET = -999 * HOUR_MS;
+
+t.test("a leader whose clock was never set takes the time of another node", async (t) => {
+  for (const aheadMs of [
+    [NEVER_SET, 0],
+    [NEVER_SET, NEVER_SET, 0],
+    [-HOUR_MS / 2, 0],
+  ]) {
+    const clocks = new Clocks(...aheadMs);
+    await clocks.pass(2_000);
+    t.equal(clocks.ahead, 0);
+  }
+});
+
+t.test("one synchronized clock outweighs a majority, and may take the time back", async (t) => {
+  const clocks = new Clocks(10 * HOUR_MS, 10 * HOUR_MS, 0);
+  clocks.writtenAheadMs = 9 * HOUR_MS;
+  clocks.synchronized.add(2);
+  await clocks.pass(10_000);
+  t.strictSame([clocks.ahead, clocks.off], [0, [600, 600, 0]]);
+});
+
+t.test("if no clock is set, time goes on from the last write, until somebody sets one", async (t) => {
+  const clocks = new Clocks(NEVER_SET, NEVER_SET);
+  await clocks.pass(2_000);
+  clocks.aheadMs.fill(-5 * HOUR_MS);
+  await clocks.pass(120_000);
+  t.equal(clocks.ahead, -60, "a jump during the boot is no evidence");
+  clocks.aheadMs[1] = -2 * HOUR_MS;
+  await clocks.pass(10_000);
+  t.equal(clocks.ahead, -120);
+});
+
+t.test("a follower's clock can take back the time of a leader that had jumped ahead", async (t) => {
+  const clocks = new Clocks(0, 0, 0);
+  await clocks.pass(10_000);
+  clocks.aheadMs[0] = clocks.writtenAheadMs = 10 * HOUR_MS;
+  await clocks.pass(10_000);
+  t.equal(clocks.ahead, 0);
+});

@@ -55,6 +55,7 @@ for (const { expect, state, listenersMin } of [
     const membership = new Membership({
       scope,
       upgradeDelayMs: () => 3_600_000,
+      isClockSynchronized: async () => false,
       node: { version: "1", name: "a", broker: null },
       services: new Services(),
       token: null,

@@ -76,13 +76,14 @@ export class ClockWatch {
   #isOff = false;
 
   constructor(options: ClockWatchOptions) {
-    const { bus, scope, clock } = options;
+    const { bus, scope, clock, others } = options;
     this.#options = options;
     this.#startedMs = clock.nowMs();
     this.#own = { aheadMs: clock.wallMs() - clock.nowMs(), trust: TRUST.plausible };
     scope.defer(
       bus.handle(METHOD, async (from, body) => {
-        this.#others.set(from, { atMs: clock.nowMs(), clock: this.#decode(body) });
+        if (others().includes(from))
+          this.#others.set(from, { atMs: clock.nowMs(), clock: this.#decode(body) });
         return this.#encodeOwn();
       }),
     );
@@ -153,7 +154,8 @@ export class ClockWatch {
     scope.spawn(this.#checkSynchronized());
     if (this.#isOff === (offMs !== 0) || this.#others.size === 0) return;
     this.#isOff = offMs !== 0;
-    if (this.#isOff) logger.log("warn", "Clock skew: this node's clock disagrees with the cluster's time.", { offMs });
+    if (this.#isOff)
+      logger.log("warn", "Clock skew: this node's clock disagrees with the cluster's time.", { offMs });
     else logger.log("info", "This node's clock is back in sync with the other nodes.");
   }
 
@@ -219,7 +221,8 @@ function chooseAmong(clocks: readonly KnownClock[], own: KnownClock): Comparison
   const middleMs = sorted[sorted.length >> 1] ?? 0;
   const agrees = (aheadMs: number): boolean => Math.abs(aheadMs - middleMs) < OFF_MS_MIN;
   const hasMajority = sorted.filter(agrees).length > sorted.length / 2;
-  const keepsOwn = clocks.includes(own) && (agrees(own.aheadMs) || (!hasMajority && own.trust >= TRUST.confirmed));
+  const keepsOwn =
+    clocks.includes(own) && (agrees(own.aheadMs) || (!hasMajority && own.trust >= TRUST.confirmed));
   return {
     clusterMs: keepsOwn ? own.aheadMs : middleMs,
     apartMs: hasMajority ? 0 : Math.round(Math.max(...sorted) - Math.min(...sorted)),

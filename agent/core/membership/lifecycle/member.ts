@@ -1,3 +1,4 @@
+import { type Clock, withWallTime } from "../../../platform/clock.ts";
 import type { Bus } from "../../bus/bus.ts";
 import type { FeedLimits } from "../../datastore/client/change-feed.ts";
 import { LocalDatastore } from "../../datastore/client/local-datastore.ts";
@@ -27,7 +28,7 @@ import { confirmQuorum, handleRejoinRequests } from "../data/open-storage.ts";
 import { allMembers, findIncarnations, isAmong } from "../member-sets.ts";
 import { isAutomaticWrite, isInternalWrite } from "../own-kinds.ts";
 import { announcedResources, peersIn, replicaHolders } from "../presence.ts";
-import { ClockWatch } from "./clock-watch.ts";
+import { ClockWatch, type ClockWatchOptions } from "./clock-watch.ts";
 import { upgradeFormatWhenAgreed } from "./cluster-format.ts";
 import { handleNewcomerRequests } from "./founding.ts";
 
@@ -55,6 +56,7 @@ export interface MemberOptions
   extends Omit<ReplicaOptions, "transport" | "disk" | "entryRefusal" | "replicaNodes"> {
   readonly bus: MemberBus;
   readonly diskWatch: DiskWatch;
+  readonly isClockSynchronized: ClockWatchOptions["isClockSynchronized"];
   /** The node's epoch when this member started; see `MemberReportsOptions`. */
   readonly epoch: number;
   readonly feedLimits?: FeedLimits;
@@ -74,6 +76,8 @@ export class Member {
   readonly replica: Replica;
   readonly datastore: LocalDatastore;
   readonly planner: ClusterPlanner;
+  /** Its time of day is the cluster's, which is the one to compare with the timestamps of writes. See `ClockWatch`. */
+  readonly clusterClock: Clock;
   readonly #options: MemberOptions;
   readonly #census: ReplicaCensus;
   readonly #writes: ClientWrites;
@@ -88,23 +92,33 @@ export class Member {
     const entryRefusal = (): string | null => (disk() === "critical" ? DISK_FULL : null);
     const replicaNodes = () =>
       replicaHolders(bus.peers(), clusterId, nodeIdOf(memberId)).map(({ nodeId }) => nodeId);
-    this.replica = new Replica({ ...options, disk: diskWatch, entryRefusal, replicaNodes, transport: bus });
+    const clusterClock = withWallTime(clock, () => this.#clocks.wallMs());
+    this.clusterClock = clusterClock;
+    this.replica = new Replica({
+      ...options,
+      clock: clusterClock,
+      disk: diskWatch,
+      entryRefusal,
+      replicaNodes,
+      transport: bus,
+    });
     const { replica } = this;
     const parts = { ...options, replica, transport: bus };
     this.datastore = new LocalDatastore(parts);
     const objects = clusterObjects(this.datastore, clock);
-    new LeaseExpiry({ ...options, leadership: replica.leadership, proposer: replica.proposer });
+    this.#clocks = this.#watchClocks();
+    new LeaseExpiry({
+      ...options,
+      clock: clusterClock,
+      leadership: replica.leadership,
+      proposer: replica.proposer,
+    });
     const reports = new MemberReports({ ...parts, disk, digest: () => store.digest });
     const countChanges = store.onApplied((changes) => {
       if (changes === null || changes.objects.length > 0) this.#objectsVersion += 1;
     });
     options.scope.defer(countChanges);
     const view = { ...parts, reports: () => reports.reports, objectsVersion: () => this.#objectsVersion };
-    const others = () =>
-      peersIn(bus.peers(), clusterId).flatMap(({ nodeId, presence }) =>
-        presence.role === "spare" ? [] : nodeId,
-      );
-    this.#clocks = new ClockWatch({ ...options, nodeId: nodeIdOf(memberId), others });
     upgradeFormatWhenAgreed(parts);
     const isClockWrong = (member: string): boolean => this.#clocks.offMs(nodeIdOf(member)) !== 0;
     replica.leadership.avoid((member) => {
@@ -152,6 +166,21 @@ export class Member {
     this.#handleEvents();
   }
 
+  #watchClocks(): ClockWatch {
+    const { bus, clusterId, memberId, store } = this.#options;
+    const { raft, logTime, leadership } = this.replica;
+    return new ClockWatch({
+      ...this.#options,
+      nodeId: nodeIdOf(memberId),
+      others: () =>
+        peersIn(bus.peers(), clusterId).flatMap(({ nodeId, presence }) =>
+          presence.role === "spare" ? [] : nodeId,
+        ),
+      lastWriteMs: () => (leadership.isElected ? logTime.lastMs(raft, store.lastTimeMs) : store.lastTimeMs),
+      isLeader: () => leadership.isElected,
+    });
+  }
+
   /** Reacts to applied entries, to requests and to the failures of other nodes. */
   #handleEvents(): void {
     const { bus, clusterId, memberId, store, scope, clock, onEnded } = this.#options;
@@ -190,6 +219,7 @@ export class Member {
         // Start an election at the first sign that the leader died. Pre-vote makes a false alarm harmless.
         if (event.kind === "suspect" || event.kind === "down") replica.leadership.nodeLost(event.nodeId);
         replica.leadership.nodeChanged(event.nodeId);
+        this.#clocks.nodesChanged();
       }),
     );
   }

@@ -1,5 +1,5 @@
 import { Waiters } from "../../../platform/async/waiters.ts";
-import { pause } from "../../../platform/clock.ts";
+import { type Clock, pause, withWallTime } from "../../../platform/clock.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { type Datastore, routedDatastore, type Servers } from "../../datastore/datastore.ts";
 import type { ObjectsService } from "../../datastore/objects-service.ts";
@@ -57,6 +57,8 @@ interface MembershipOptions extends NodeLifecycleOptions {
 export class Membership {
   /** Routes each request to the local replica or to another node's. Without a cluster, a request waits for one until its deadline. */
   readonly datastore: Datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
+  /** See `Member.clusterClock`. While no member runs, this is the box's own clock. */
+  readonly clusterClock: Clock;
   readonly #objects: ObjectsService;
   readonly #options: MembershipOptions;
   readonly #lifecycle: NodeLifecycle;
@@ -72,6 +74,7 @@ export class Membership {
   constructor(options: MembershipOptions) {
     this.#options = options;
     const { scope, clock } = options;
+    this.clusterClock = withWallTime(clock, () => (this.#lifecycle.member?.clusterClock ?? clock).wallMs());
     this.#waiters = new Waiters(clock);
     scope.defer(() => this.#waiters.fail(stopping()));
     this.#objects = clusterObjects(this.datastore, clock);

@@ -58,7 +58,13 @@ const LONG_DISCOVERY_MS = 600_000;
 /** These options are passed on to each member unchanged. */
 type SharedOptions = Pick<
   MemberOptions,
-  "timing" | "logRetainBytes" | "upgradeDelayMs" | "etcdQuotaBytes" | "diskWatch" | "keys"
+  | "timing"
+  | "logRetainBytes"
+  | "upgradeDelayMs"
+  | "etcdQuotaBytes"
+  | "diskWatch"
+  | "isClockSynchronized"
+  | "keys"
 >;
 
 export interface NodeLifecycleOptions extends SharedOptions, Context {

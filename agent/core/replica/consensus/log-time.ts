@@ -5,7 +5,7 @@ import { COMMAND } from "../../store/command.ts";
 
 type ReadableLog = Pick<Raft, "term" | "firstIndex" | "lastIndex" | "entries">;
 
-/** If the leader's clock is at most this far behind the last timestamp, log time slows down instead of stepping back. See `LogTime`. */
+/** If the cluster's time is at most this far behind the last timestamp, log time slows down instead of stepping back. See `LogTime`. */
 export const SLOWED_MS_MAX = 5_000;
 /** The smallest wall clock jump that counts. Smaller jumps do not matter, because leases last whole seconds. */
 const LEAP_MS_MIN = 1_000;
@@ -15,9 +15,9 @@ const GAP_MS_MAX = 3_600_000;
 const STEP_REPORTED_MS = 3_600_000;
 
 /**
- * Assigns timestamps to commands from the leader's wall clock. The clock can be behind the last command's timestamp after a change of
- * leader or a clock adjustment. If the difference is small, log time runs at half speed until the clock catches up. If it is large, the
- * last timestamp is considered wrong and log time steps back immediately.
+ * Assigns timestamps to commands from the cluster's time (see `ClockWatch`). That clock can be behind the last command's timestamp after a
+ * change of leader or a clock adjustment. If the difference is small, log time runs at half speed until the clock catches up. If it is
+ * large, the last timestamp is considered wrong and log time steps back immediately.
  */
 export class LogTime {
   readonly #clock: Clock;
@@ -40,6 +40,12 @@ export class LogTime {
   get steppedBackMs(): number {
     const { ms, nowMs } = this.#stepped;
     return this.#clock.nowMs() - nowMs < STEP_REPORTED_MS ? ms : 0;
+  }
+
+  /** Returns the timestamp of the last command. Call this only on the leader. For `appliedMs`, see `next`. */
+  lastMs(log: ReadableLog, appliedMs: number): number {
+    this.#follow(log, appliedMs);
+    return this.#last.timeMs;
   }
 
   /**
@@ -80,7 +86,7 @@ export class LogTime {
     this.#stepped = { ms: last.timeMs - next.timeMs, nowMs: next.nowMs };
     this.#logger.log(
       "warn",
-      "Cluster time moved back to match this leader's clock. New writes may have earlier timestamps than previous writes.",
+      "Cluster time moved back to match a corrected clock. New writes may have earlier timestamps than previous writes.",
       { from: formatTimeStamp(last.timeMs), to: formatTimeStamp(next.timeMs) },
     );
   }
