@@ -30,6 +30,16 @@ export interface PeerStatus {
   readonly slowness?: Slowness;
 }
 
+/** Returns the peers that are among `voters`, the best next leader first: responsive, not slow, and with the longest log. */
+export function successorsAmong(
+  peers: readonly PeerStatus[] | null,
+  voters: readonly MemberId[],
+): readonly PeerStatus[] {
+  const rank = ({ isActive, slowness, match }: PeerStatus): number =>
+    !isActive ? -2 : slowness ? -1 : match;
+  return (peers ?? []).filter(({ member }) => voters.includes(member)).sort((a, b) => rank(b) - rank(a));
+}
+
 /**
  * Tracks the progress of every member that the leader replicates to, including itself, and computes quorum values.
  *
@@ -153,10 +163,8 @@ export class Peers {
 
   /** Returns the voters that could take over as leader, best first. In a joint configuration, only the new voter set counts. */
   successors(): readonly MemberId[] {
-    const { configuration, id } = this.#core;
-    const rank = (voter: MemberId) =>
-      !this.isActive(voter) ? -2 : this.of(voter).slowness ? -1 : this.of(voter).match;
-    return configuration.voters.filter((voter) => voter !== id).sort((a, b) => rank(b) - rank(a));
+    const { configuration } = this.#core;
+    return successorsAmong(this.status(), configuration.voters).map(({ member }) => member);
   }
 
   status(): readonly PeerStatus[] {

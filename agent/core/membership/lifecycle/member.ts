@@ -6,7 +6,7 @@ import { serveReads } from "../../datastore/client/serve-reads.ts";
 import { clusterObjects, groupObjectChanges } from "../../datastore/services/services.ts";
 import type { DiskState, DiskWatch } from "../../replica/disk-state.ts";
 import { DiskPressure } from "../../replica/health/disk-pressure.ts";
-import { hasReplica, MemberReports } from "../../replica/health/member-reports.ts";
+import { canStore, MemberReports } from "../../replica/health/member-reports.ts";
 import { type ReplicaCensus, startCensus } from "../../replica/health/replica-census.ts";
 import { StoreWatchdog } from "../../replica/health/store-watchdog.ts";
 import { ClientWrites } from "../../replica/member/client-writes.ts";
@@ -123,8 +123,7 @@ export class Member {
     const isClockWrong = (member: string): boolean => this.#clocks.offMs(nodeIdOf(member)) !== 0;
     replica.leadership.avoid((member) => {
       const report = reports.reports.get(member);
-      const isAble = report === undefined || (hasReplica(report) && report.disk === "ok" && !report.isStuck);
-      return !isAble || isClockWrong(member);
+      return (report !== undefined && !canStore(report)) || isClockWrong(member);
     });
     const census = startCensus({
       ...parts,

@@ -11,7 +11,7 @@ import type { Replica } from "../member/replica.ts";
 import type { ReplicaStatus } from "../member/replica-status.ts";
 import { mayAddData, type Proposal } from "../proposal.ts";
 import { notLeader } from "../sql-errors.ts";
-import { type MemberReport, successorAmong } from "./member-reports.ts";
+import { canStore, type MemberReport, successorAmong } from "./member-reports.ts";
 
 /** The interval between checks of the disk, and between searches for a successor. */
 const TICK_MS = 1_000;
@@ -132,13 +132,12 @@ export class DiskPressure {
   #successor(): MemberId | null {
     const { replica, disk, reports, isClockWrong } = this.#options;
     const status = replica.status();
-    const isAble = (report: MemberReport): boolean => report.disk === "ok" && !report.isStuck;
     const best = successorAmong(
       status,
       reports(),
-      (report) => isAble(report) && !isClockWrong(report.member),
+      (report) => canStore(report) && !isClockWrong(report.member),
     );
-    return best ?? (disk.state === "ok" ? null : successorAmong(status, reports(), isAble));
+    return best ?? (disk.state === "ok" ? null : successorAmong(status, reports(), canStore));
   }
 
   /** Returns the error with which this member, as the leader, rejects a client's write. Null if it accepts the write. */

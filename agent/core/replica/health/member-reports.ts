@@ -2,6 +2,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import { bool, bytes, list, oneOf, struct, text, uint, where } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { isNewerEpoch } from "../../bus/presence.ts";
+import { successorsAmong } from "../../raft/peers.ts";
 import { membersOf } from "../../raft/quorum.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { ResultDigest } from "../../store/data/types.ts";
@@ -326,19 +327,23 @@ export function hasReplica({ digests }: MemberReport): boolean {
   return digests.length > 0;
 }
 
+/** True if the member has a replica that applies entries, and the space for more. */
+export function canStore(report: MemberReport): boolean {
+  return hasReplica(report) && report.disk === "ok" && !report.isStuck;
+}
+
 /**
  * Picks a successor for a leader that cannot do its job. Candidates are responsive voters that have a replica and satisfy `isFit`. Returns
- * the candidate with the longest log, or null. A slow one comes last.
+ * the best candidate (see `successorsAmong`), or null.
  */
 export function successorAmong(
   { voters, peers }: Pick<ReplicaStatus, "voters" | "peers">,
   reports: ReadonlyMap<MemberId, MemberReport>,
   isFit: (report: MemberReport) => boolean,
 ): MemberId | null {
-  const fit = (peers ?? []).filter(({ member, isActive }) => {
+  const best = successorsAmong(peers, voters).find(({ member, isActive }) => {
     const report = reports.get(member);
-    return isActive && voters.includes(member) && report !== undefined && hasReplica(report) && isFit(report);
+    return isActive && report !== undefined && hasReplica(report) && isFit(report);
   });
-  const [best] = fit.sort((a, b) => Number("slowness" in a) - Number("slowness" in b) || b.match - a.match);
   return best?.member ?? null;
 }

@@ -2,7 +2,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import type { Waiters } from "../../../platform/async/waiters.ts";
 import { pauseAtMost } from "../../../platform/clock.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
-import type { PeerStatus } from "../../raft/peers.ts";
+import { type PeerStatus, successorsAmong } from "../../raft/peers.ts";
 import { hasQuorum, votersOf } from "../../raft/quorum.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { Consensus } from "../consensus/consensus.ts";
@@ -194,13 +194,11 @@ export class Leadership {
     return successors[Math.floor(this.#options.random.float() * successors.length)]?.member ?? null;
   }
 
-  /** Returns the responsive voters that are not avoided, the longest log first. If all are avoided, returns all, since reports can be stale. */
+  /** Returns the responsive voters that are not avoided, the best first. If all are avoided, returns all, since reports can be stale. */
   #successors(): readonly PeerStatus[] {
     const { peers, configuration } = this.#options.consensus.raft;
-    const responsive = (peers ?? []).filter(
-      ({ member, isActive }) => isActive && configuration.voters.includes(member),
-    );
+    const responsive = successorsAmong(peers, configuration.voters).filter(({ isActive }) => isActive);
     const fit = responsive.filter(({ member }) => !this.isAvoided(member));
-    return (fit.length > 0 ? fit : responsive).toSorted((a, b) => b.match - a.match);
+    return fit.length > 0 ? fit : responsive;
   }
 }
