@@ -16,6 +16,7 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
     PING_WAIT_MS: 120_000,
   },
   "integration/etcd/http2": { RUNS: 20_000 },
+  "cluster/etcd/expensive-writes": { KEYS: 40_960, FLOOD: 200 },
   "cluster/etcd/known-pains": {
     WRITES: 1_000,
     LARGE_VALUES: 40,

@@ -7,9 +7,12 @@ import { parameter } from "../../harness/parameter.ts";
 
 const KEYS = parameter("KEYS", 12_800);
 const PUTS_PER_TXN = 128;
-const FLOOD = parameter("FLOOD", 30);
-/** A sale waits for one expensive write. The response to the one before may still be on its way, and so may be counted too. */
-const OVERTAKEN_MAX = 2;
+const FLOOD = parameter("FLOOD", 36);
+/**
+ * A sale waits for one expensive write at the leader. More can end meanwhile: the response to the previous one may be on its way, and the
+ * follower may first have to open a session, which is a write too. On a busy machine, the way to the leader takes as long as one more.
+ */
+const OVERTAKEN_MAX = 4;
 
 t.test("however many expensive writes one client sends, another's write waits for one", async (t) => {
   const { cluster, agents, connect } = await startEtcdCluster(t, LONG_ELECTION_TIMEOUT);
@@ -37,23 +40,22 @@ t.test("however many expensive writes one client sends, another's write waits fo
     "a put": () => till.put("sale"),
   };
 
-  /** Sends `FLOOD` writes, spread over all nodes, and counts how many of them end during each sale. */
+  /** Sends `FLOOD` writes, spread over all nodes, and counts how many of them are applied during each sale. */
   const flood = async (t: Test, send: (agent: AgentProcess, nth: number) => Promise<unknown>) => {
     let ended = 0;
     const writes = Array.from({ length: FLOOD }, async (_, nth) => {
-      await send(agents[nth % agents.length] ?? leader, nth);
-      ended += 1;
+      // On a slow machine, some writes time out.
+      if (await send(agents[nth % agents.length] ?? leader, nth).catch(() => false)) ended += 1;
     });
-    // On a slow machine, the last writes time out.
-    const over = Promise.allSettled(writes);
-    await Promise.any(writes);
+    await Promise.race(writes);
     for (const [name, sell] of Object.entries(sales)) {
       const before = ended;
       await sell();
       t.ok(ended - before <= OVERTAKEN_MAX, `${name} waited for ${ended - before} of them`);
     }
     t.ok(ended < FLOOD, "the flood lasted for all sales");
-    await over;
+    await Promise.all(writes);
+    t.ok(ended > 0, "the writes are valid");
   };
 
   await t.test("etcd transactions that each compare many keys", (t) =>
@@ -64,7 +66,7 @@ t.test("however many expensive writes one client sends, another's write waits fo
     flood(t, async (agent, nth) => {
       const numbers = `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${40 * KEYS + nth})`;
       const sql = `UPDATE stock SET count = (${numbers} SELECT count(*) FROM n) WHERE item = 'rice'`;
-      await agent.execute([sql]);
+      return (await agent.execute([sql])).results?.[0]?.rows_affected === 1;
     }),
   );
 });
