@@ -16,11 +16,11 @@ import {
   sealReceipt,
 } from "../../services/fleet/private-message.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
-import type { FleetReport } from "../../services/fleet/site/fleet-report.ts";
+import { type FleetReport, openReport } from "../../services/fleet/site/fleet-report.ts";
 import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { REFRESH_MS } from "../database/read-views.ts";
-import { type FleetBroker, openReport } from "../fleet/broker/fleet-broker.ts";
+import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { FLEET_FILE, keyIdsOf } from "../fleet/directory/fleet-file.ts";
 import { Resender } from "../fleet/rollout/resender.ts";
 import { type SiteStatus, summarizeSite } from "../fleet/show-sites.ts";

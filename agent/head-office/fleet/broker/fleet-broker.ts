@@ -1,9 +1,9 @@
-import { type KeyObject, randomUUID } from "node:crypto";
+import { randomUUID } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
 import type { IClientOptions, OnMessageCallback } from "mqtt";
 import { BrokerClient } from "../../../core/bus/broker-client.ts";
 import { systemClock } from "../../../platform/clock.ts";
-import { messageOf, TrivetError, unlessInvalid } from "../../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import {
   type BrokerAccess,
   describeLinkFault,
@@ -14,8 +14,8 @@ import {
 } from "../../../services/fleet/broker-stream.ts";
 import type { FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
 import { PRIVATE_BYTES_MAX } from "../../../services/fleet/private-message.ts";
-import { openJson, parseTrustedKey } from "../../../services/fleet/signature.ts";
-import { type FleetReport, parseReport } from "../../../services/fleet/site/fleet-report.ts";
+import { parseTrustedKey } from "../../../services/fleet/signature.ts";
+import { type FleetReport, openReport } from "../../../services/fleet/site/fleet-report.ts";
 import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
 import type { Fleet } from "../directory/fleet-file.ts";
 import { type Copy, Published } from "./published.ts";
@@ -313,10 +313,4 @@ function onlyFor(topics: readonly string[], onMessage: OnMessageCallback): OnMes
   const wanted = new Set(topics);
   return (topic, payload, packet) =>
     wanted.has(topic) && payload.length > 0 && onMessage(topic, payload, packet);
-}
-
-/** Verifies and parses a site's report. Returns null if the report is invalid or is not signed with `key`. */
-export function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
-  const unusable = (fault: string): TrivetError => new TrivetError("command-failed", fault);
-  return unlessInvalid(() => parseReport(openJson("report", bytes, [key], unusable).content));
 }

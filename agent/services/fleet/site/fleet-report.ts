@@ -1,4 +1,4 @@
-import { createHash } from "node:crypto";
+import { createHash, type KeyObject } from "node:crypto";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { RemoteAccess } from "../../../core/config/settings.ts";
 import type { AgentStatus } from "../../../core/status/agent-status.ts";
@@ -6,7 +6,9 @@ import { PROBLEM_LIST } from "../../../core/status/node-problems.ts";
 import type { ProblemId } from "../../../core/status/problem-kinds.ts";
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import { isJsonObject, type JsonObject } from "../../../platform/encoding/codec.ts";
+import { TrivetError, unlessInvalid } from "../../../platform/trivet-error.ts";
 import type { CheckedDocument } from "../document/fleet-document.ts";
+import { openJson } from "../signature.ts";
 import { changeProblem, isAboutChange, isFailure, isGap, isWait } from "./change-problems.ts";
 import type { SenderStatus } from "./data-sender.ts";
 import {
@@ -110,6 +112,12 @@ export interface FleetReport extends DataStatus {
   readonly software: SoftwareReport["software"];
   /** The number of failed changes and unhealthy apps, for monitoring tools that handle only numbers. */
   readonly failed: number;
+}
+
+/** Verifies and parses a site's report. Returns null if the report is invalid or is not signed with `key`. */
+export function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
+  const unusable = (fault: string): TrivetError => new TrivetError("command-failed", fault);
+  return unlessInvalid(() => parseReport(openJson("report", bytes, [key], unusable).content));
 }
 
 /** Returns null if `found` is not a valid report. A site can sign anything, so a signed report must still be validated. */
