@@ -187,7 +187,9 @@ const remove: Command = {
       `/cluster/remove?node=${encodeURIComponent(node)}${isStolen ? "&stolen" : ""}`,
     );
     const advice = isStolen ? `${await followNewKey(args)}\n${IF_STOLEN}` : `\n${IF_KEPT}`;
-    const text = `Removed ${node} from the cluster. If it comes back, the others ignore it.${advice}`;
+    const { id, name } = Object(response["removed"]);
+    const removed = printable(`${name || node} (${String(id).slice(0, 8)})`);
+    const text = `Removed ${removed} from the cluster. If it comes back, the others ignore it.${advice}`;
     printResult(args, response, withWarning(text, response));
   },
 };

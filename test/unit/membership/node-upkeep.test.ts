@@ -137,6 +137,24 @@ t.test("removeNode() finds a node by its name, its ID or a prefix of its ID", as
   t.match(await removeNode("shop-2", forced), { nodeId: two });
 });
 
+t.test("removeNode() tells a dead node from a replacement with the same name", async (t) => {
+  const [live, dead] = ["a".repeat(32), "b".repeat(32)];
+  const list = async () => [live, dead].map((id) => node(id, { name: "till" }));
+  const nodes = { list, get: async () => null, expel: async () => undefined };
+  const cluster = { nodes, peers: new Map([[live, { up: true }]]), ownNodeId: "c", silence: null };
+  t.match(await removeNode("till", cluster), { nodeId: dead });
+  await t.rejects(
+    removeNode("till", { ...cluster, silence: async () => true }),
+    { code: "ambiguous-node", message: /till \(a{8}\) is running, till \(b{8}\) is unreachable/ },
+    "either may be the stolen one",
+  );
+  await t.rejects(
+    removeNode("till", { ...cluster, peers: new Map() }),
+    { code: "ambiguous-node" },
+    "both are down",
+  );
+});
+
 t.test("a recovered cluster continues under an ID that fences off the old one", async (t) => {
   const first = newClusterId(random);
   t.match(first, /^[0-9a-f]{32}$/);

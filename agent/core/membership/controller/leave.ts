@@ -96,7 +96,7 @@ export function warnOfDeparture(
 
 /**
  * Removes a permanently lost node, so that the cluster stops waiting for it. `wanted` is its name, its ID or a prefix of its ID. If the
- * node returns, the others ignore it.
+ * node returns, the others ignore it. A replacement may have taken over the name, so a name selects the one such node that is down.
  *
  * Removing a node as stolen also replaces the cluster key. That works while the node is running too, and without its cooperation.
  *
@@ -114,13 +114,16 @@ export async function removeNode(
 ): Promise<ClusterNode> {
   const { nodes, peers, ownNodeId, silence } = cluster;
   const known = await nodes.list();
+  const isRunning = ({ nodeId }: ClusterNode): boolean =>
+    nodeId === ownNodeId || peers.get(nodeId)?.up === true;
   const found = matchNodes(wanted, known);
-  const [node] = found;
+  // A stolen node may well be running, so then each of the matches could be meant.
+  const dead = found.filter((each) => silence === null && each.name === wanted && !isRunning(each));
+  const [node, ...others] = dead.length > 0 ? dead : found;
   if (node === undefined) throw unknownNode(wanted, known);
-  if (found.length > 1) throw ambiguousNode(wanted, found);
+  if (others.length > 0) throw ambiguousNode(wanted, found, isRunning);
   const isOwn = node.nodeId === ownNodeId;
-  const isThere = isOwn || peers.get(node.nodeId)?.up === true;
-  if (isThere && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
+  if (isRunning(node) && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
   // Retry on a conflict. The planner may write the node's record, and the key rotation that `silence` starts writes the key record.
   await retryConflict(async () =>
     nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }, silence !== null),
@@ -135,10 +138,15 @@ function unknownNode(wanted: string, known: readonly ClusterNode[]): TrivetError
   );
 }
 
-function ambiguousNode(wanted: string, found: readonly ClusterNode[]): TrivetError {
+function ambiguousNode(
+  wanted: string,
+  found: readonly ClusterNode[],
+  isRunning: (node: ClusterNode) => boolean,
+): TrivetError {
+  const states = found.map((node) => `${describe(node)} is ${isRunning(node) ? "running" : "unreachable"}`);
   return new TrivetError(
     "ambiguous-node",
-    `${JSON.stringify(wanted)} is ambiguous: it matches ${found.map(describe).join(" and ")}. Use a longer id prefix.`,
+    `${JSON.stringify(wanted)} matches several nodes: ${states.join(", ")}. Nothing was changed. Pass the id of the one to remove.`,
   );
 }
 
