@@ -230,8 +230,9 @@
 # default with a cluster key: mdns). The value must be one of mdns, off. (TRIVET_DISCOVERY)
 #discovery: off
 
-# Number of nodes to wait for before creating a new cluster. Ignored once the node has data. The
-# value must be a whole number of nodes from 1 to 9. (TRIVET_BOOTSTRAP_EXPECT)
+# Number of nodes to wait for before creating a new cluster. `trivet card` sets it to the size of
+# the site. Ignored once the node has data. The value must be a whole number of nodes from 1 to 9.
+# (TRIVET_BOOTSTRAP_EXPECT)
 #bootstrap-expect: 1
 
 # Interval between the leader's heartbeats. The value must be a duration from 20ms to 5s, in whole

@@ -31,6 +31,17 @@ apply_network() {
     netplan apply || true
 }
 
+# Replaces only one setting, because someone may have changed the others on the box.
+apply_boxes() {
+    [ -e $card/boxes ] || return 0
+    settings=/etc/trivet/trivet.yaml
+    { grep -sv '^bootstrap-expect:' $settings || true; echo "bootstrap-expect: $(tr -cd 0-9 <$card/boxes)"; } >$settings.new
+    sync $settings.new
+    mv $settings.new $settings
+    sync --file-system $settings
+    mv $card/boxes $card/boxes.taken
+}
+
 import() {
     # cloud-init has read its copy of the network settings by now.
     if cmp -s $card/network.yaml $card/../network-config; then mv $card/../network-config $card/network-config.taken; fi
@@ -39,6 +50,7 @@ import() {
     take trivet-site /etc/credstore/trivet-site 600
     take console-password /etc/credstore/console-password 600
     take trivet.yaml /etc/trivet/trivet.yaml 644
+    apply_boxes
     take hostname /etc/trivet/hostname 644
     take artifact.key.pem /etc/trivet/artifact-keys/artifact.key.pem 644
     take authorized_keys /root/.ssh/authorized_keys 600
@@ -94,6 +106,11 @@ install_packages() {
     sh $card/packages/install.sh "$@" || [ $? = 3 ]
 }
 
+# True if the agent runs, but has neither found a cluster nor enough new boxes to create one.
+lacks_boxes() {
+    ! trivet status --wait leader --timeout 20s >/dev/null 2>&1 && trivet status 2>&1 | grep -q '^waiting: too few nodes'
+}
+
 agent_runs() {
     trivet status --wait leader --timeout 2m || { journalctl --unit=trivet --lines=10 --output=cat && false; }
 }
@@ -104,7 +121,7 @@ wants_kubernetes() {
 
 finish() {
     ! grep -qs '^OK' $card/status.txt || return 0
-    grep -qs '^FAILED' $card/status.txt || report "STARTED: The box is setting itself up." "If it was switched off early, it continues at the next boot."
+    grep -Eqs '^(FAILED|WAITING)' $card/status.txt || report "STARTED: The box is setting itself up." "If it was switched off early, it continues at the next boot."
     check "The files on this card cannot be applied." has_imported
     check "This box has no network address." has_address
     if [ -d $card/packages ]; then
@@ -114,6 +131,10 @@ finish() {
         sync --file-system $card
     fi
     rm -rf $card/installed
+    if lacks_boxes; then
+        report "WAITING: This box has not found the other boxes of its site." "$(trivet status 2>&1)"
+        exit 1
+    fi
     check "The agent does not run, or has not found its cluster." agent_runs
     if [ -e /etc/credstore/trivet-site ]; then check "The site cannot reach head office." trivet status --wait fleet --timeout 2m; fi
     if wants_kubernetes; then check "Kubernetes is not ready." trivet status --wait kubernetes --timeout 5m; fi

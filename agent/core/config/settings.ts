@@ -427,7 +427,7 @@ export const SETTINGS = {
     name: "bootstrap-expect",
     kind: integer({ min: 1, max: 9, unit: "nodes" }),
     defaultOf: () => 1,
-    doc: "number of nodes to wait for before creating a new cluster. Ignored once the node has data",
+    doc: "number of nodes to wait for before creating a new cluster. `trivet card` sets it to the size of the site. Ignored once the node has data",
   },
   heartbeatMs: {
     name: "heartbeat-ms",

@@ -235,10 +235,11 @@ function clusterHealth(input: StatusInput, members: readonly MemberStatus[]): He
   if (replica === null || !knowsMembers(replica)) {
     const isDamaged = input.nodeProblems.some(({ id }) => id === "data-is-corrupt");
     const cutOff = findCutOff(input.node.broker, input.links) ?? findRemoval(input.keyMismatches);
+    const founding = input.clusterId === null ? describeFounding(input) : null;
     const outage = isDamaged
       ? "damaged: this node's data is corrupt, so the node is out of service"
-      : input.clusterId === null
-        ? `waiting: ${describeFounding(input)}`
+      : founding !== null
+        ? `waiting: ${founding.text}`
         : replica === null || replica.leader === null
           ? "waiting: this node has joined a cluster but has not reached a leader yet"
           : "waiting: this node is downloading the data from its cluster";
@@ -246,6 +247,7 @@ function clusterHealth(input: StatusInput, members: readonly MemberStatus[]): He
       "the-cluster-is-not-ready",
       "cluster",
       "This node cannot serve requests yet.",
+      founding?.remedy,
     );
     const problems = [problem, ...(cutOff ? [cutOff] : [])];
     return { outage, problems, voters: 0, votersReachable: 0, failuresTolerated: -1 };
@@ -253,18 +255,22 @@ function clusterHealth(input: StatusInput, members: readonly MemberStatus[]): He
   return votersHealth(input, replica, members);
 }
 
-/** Describes what a node without a cluster is waiting for. */
-function describeFounding({ identity, peers, expect }: StatusInput): string {
+const HOW_TO_START =
+  "If the site is running, check this box's cable and switch port. If the site is new, switch on its other boxes. To start it with fewer, lower the setting bootstrap-expect, or run `trivet card` again with --boxes.";
+
+/** Describes what a node without a cluster is waiting for. `packaging/card.sh` looks for the words "too few nodes". */
+function describeFounding({ identity, peers, expect }: StatusInput): { text: string; remedy?: string } {
   const up = [...peers.values()].filter((peer) => peer.up);
   if (up.some(({ presence }) => typeof presence?.clusterId === "string"))
-    return "a cluster was found, but this node has not joined it yet";
+    return { text: "a cluster was found, but this node has not joined it yet" };
   const found = up.length + 1;
-  if (found < expect) return `too few nodes to create a cluster (${found} of ${expect} are up)`;
+  if (found < expect)
+    return { text: `too few nodes to create a cluster (${found} of ${expect} are up)`, remedy: HOW_TO_START };
   const self = { nodeId: identity.id, expect, awaitsCluster: false };
   const founder = chooseFounder([self, ...up.flatMap(parseNewcomer)]) ?? self;
-  return founder === self
-    ? "this node will create a cluster unless it discovers one"
-    : `${peers.get(founder.nodeId)?.presence?.name || founder.nodeId.slice(0, 8)} will create the cluster`;
+  if (founder === self) return { text: "this node will create a cluster unless it discovers one" };
+  const name = peers.get(founder.nodeId)?.presence?.name || founder.nodeId.slice(0, 8);
+  return { text: `${name} will create the cluster` };
 }
 
 function votersHealth(input: StatusInput, replica: ReplicaStatus, members: readonly MemberStatus[]): Health {

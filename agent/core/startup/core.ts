@@ -210,6 +210,7 @@ export function openCluster(
     clusterName: settings.cluster,
     expect: settings.bootstrapExpect,
     hasSeeds: settings.peers.length > 0 || discovery.mayFind,
+    discovers: settings.discovery === "mdns",
     timing: {
       heartbeatMs: settings.heartbeatMs,
       electionMs: settings.electionTimeoutMs,

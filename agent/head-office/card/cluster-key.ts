@@ -2,27 +2,34 @@ import { readClusterKey } from "../../cli/agent-settings.ts";
 import type { ParsedArguments } from "../../cli/command.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { PolledSite } from "../fleet/broker/fleet-broker.ts";
 import { withBroker } from "../fleet/broker/with-broker.ts";
 import { knownFleet } from "../fleet/directory/fleet-file.ts";
 import { sitePaths } from "../fleet/directory/secrets.ts";
 import { fetchClusterKey } from "../remote/site.ts";
 
+/** Asks the site for a report. Prints a warning, and resolves with null, if the broker is unreachable. */
+export async function pollSite(args: ParsedArguments, site: string): Promise<PolledSite | null> {
+  try {
+    return (await withBroker(args, (broker) => broker.reports({ only: site }))).get(site) ?? null;
+  } catch (error) {
+    if (!isTrivetError(error, "broker-unreachable")) throw error;
+    tell(`Warning: ${error.message} ${unchecked(site)}`);
+    return null;
+  }
+}
+
 /**
  * Compares the site's cluster key in `secrets/` with the site's report, and fetches the new key if the site has changed it. Rejects with
  * `command-failed` if the key is stale and cannot be fetched. Prints a warning if it cannot tell.
  */
-export async function refreshClusterKey(args: ParsedArguments, site: string): Promise<void> {
+export async function refreshClusterKey(
+  args: ParsedArguments,
+  site: string,
+  polled: PolledSite | null,
+): Promise<void> {
   const path = sitePaths(site).clusterKey;
-  const tell = (text: string): void => void process.stderr.write(`${text}\n`);
-  const unchecked = `If site ${site} has changed its cluster key, this box will not join.`;
-  const polled = await withBroker(args, (broker) => broker.reports({ only: site })).catch(
-    (error: unknown) => {
-      if (!isTrivetError(error, "broker-unreachable")) throw error;
-      tell(`Warning: ${error.message} ${unchecked}`);
-      return null;
-    },
-  );
-  const { report, hasAnswered } = polled?.get(site) ?? {};
+  const { report, hasAnswered } = polled ?? {};
   // A site that has never connected with its present credentials has no report.
   if (!report)
     return polled && knownFleet().sites[site]?.replaced
@@ -33,7 +40,7 @@ export async function refreshClusterKey(args: ParsedArguments, site: string): Pr
   if (report.clusterKey === hexKeyId(readClusterKey(path).key))
     return hasAnswered
       ? undefined
-      : tell(`Warning: The site is not responding, and its last report had this key. ${unchecked}`);
+      : tell(`Warning: The site is not responding, and its last report had this key. ${unchecked(site)}`);
   try {
     await fetchClusterKey(args, site);
   } catch (cause) {
@@ -44,4 +51,12 @@ export async function refreshClusterKey(args: ParsedArguments, site: string): Pr
   tell(
     `Site ${site} has changed its cluster key. Saved the new one in ${path}. Earlier spare cards no longer work.`,
   );
+}
+
+function unchecked(site: string): string {
+  return `If site ${site} has changed its cluster key, this box will not join.`;
+}
+
+function tell(text: string): void {
+  process.stderr.write(`${text}\n`);
 }

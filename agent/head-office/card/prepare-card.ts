@@ -12,8 +12,9 @@ import { NODE_NAME } from "../../services/kubernetes/box-layout.ts";
 import { formatYaml } from "../fleet/directory/document-file.ts";
 import { knownFleet, knownSite, toText } from "../fleet/directory/fleet-file.ts";
 import { artifactKeyFlag, sitePaths } from "../fleet/directory/secrets.ts";
+import { DEFAULT_BOXES, readBoxesFlag, sizeOfSite } from "../fleet/site-size.ts";
 import { BootPartition, type CardFiles } from "./boot-partition.ts";
-import { refreshClusterKey } from "./cluster-key.ts";
+import { pollSite, refreshClusterKey } from "./cluster-key.ts";
 import { readNetworkFlags } from "./network.ts";
 import { assertRoom, copyPackages, findPackages } from "./packages.ts";
 
@@ -58,6 +59,7 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
       "This box has already booted under another name. To rename it, flash the card again",
     );
   card.assertSupported(args);
+  const givenBoxes = readBoxesFlag(args);
   // A used card keeps its keys, unless the user names others.
   const sshKeys = args.has("ssh-key")
     ? readSshKeys(args.list("ssh-key"))
@@ -71,18 +73,26 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
   const cloudInit = card.hasTrivet
     ? {}
     : card.cloudInitFiles({ network, country: args.text("country"), hasSshKeys: Boolean(sshKeys?.length) });
-  if (site !== null && !isUsed) await refreshClusterKey(args, site);
+  const polled = site === null || isUsed ? null : await pollSite(args, site);
+  const boxes =
+    givenBoxes ?? (site === null ? DEFAULT_BOXES : sizeOfSite(knownFleet(), site, polled?.report ?? null));
+  if (site !== null) await refreshClusterKey(args, site, polled);
   const { files } = readOwner(args, card);
 
   await card.write({
     // The label comes first, so that a failure cannot leave secrets that belong to nobody.
     [LABEL]: toText({ site, ownerId, name }),
-    // A used card is here for new network settings or SSH keys. Its box may have changed the rest.
+    // A used card is here for new network settings, SSH keys or `--boxes`. Its box may have changed the rest.
     ...(!isUsed && {
       ...files,
-      "trivet/trivet.yaml": formatYaml({ name, ...(site !== null && { cluster: site }) }),
+      "trivet/trivet.yaml": formatYaml({
+        name,
+        ...(site !== null && { cluster: site }),
+        "bootstrap-expect": boxes,
+      }),
       ...(card.hasTrivet && { "trivet/hostname": `${name}\n` }),
     }),
+    ...(isUsed && givenBoxes !== undefined && { "trivet/boxes": `${boxes}\n` }),
     ...(sshKeys !== null && { "trivet/authorized_keys": sshKeys.map((line) => `${line}\n`).join("") }),
     ...(network !== null && { "trivet/network.yaml": network }),
     ...cloudInit,
@@ -92,6 +102,7 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
   const keys = sshKeys === null ? "" : `, with ${count(sshKeys.length, "SSH key")}`;
   const lines = [
     `Prepared the card for ${name}${site === null ? "" : ` at site ${site}`}${keys}.`,
+    ...(isUsed && givenBoxes === undefined ? [] : [describeStart(boxes)]),
     "Eject it, and boot the box from it. Until then, anyone who has the card can read its secrets.",
     `If the box does not come up, read ${STATUS} on the card.`,
   ];
@@ -100,6 +111,12 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     { name, site, sshKeys: sshKeys?.length ?? null, packages: packages?.names ?? [] },
     lines.join("\n"),
   );
+}
+
+function describeStart(boxes: number): string {
+  return boxes === 1
+    ? "If the box finds no cluster, it creates one alone. For a site with more boxes, pass --boxes."
+    : `If the box finds no cluster, it waits until ${boxes} new boxes are on. They then create one together.`;
 }
 
 /** Reads `--site` or `--key`, and the secrets that they name. */

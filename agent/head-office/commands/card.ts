@@ -3,6 +3,7 @@ import { NETWORK_FLAGS } from "../card/network.ts";
 import { PACKAGE_FLAGS } from "../card/packages.ts";
 import { prepareCard } from "../card/prepare-card.ts";
 import { LOGIN_FLAGS } from "../fleet/broker/with-broker.ts";
+import { boxesFlag, DEFAULT_BOXES } from "../fleet/site-size.ts";
 
 export const cardCommand: Command = {
   name: "card",
@@ -20,6 +21,9 @@ export const cardCommand: Command = {
       doc: "instead of --site, for a cluster without a fleet: its cluster key",
     },
     { name: "name", placeholder: "NAME", doc: "the name of the box (default: generated)" },
+    boxesFlag(
+      `how many new boxes must meet before this one creates a cluster (default: the site's size, or ${DEFAULT_BOXES} with --key)`,
+    ),
     {
       name: "ssh-key",
       placeholder: "FILE",

@@ -16,6 +16,7 @@ import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY } from "../fleet/broker/with-broker
 import { exclusively } from "../fleet/directory/fleet-file.ts";
 import { GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
+import { boxesFlag, DEFAULT_BOXES } from "../fleet/site-size.ts";
 import { CONNECT_FLAGS, connect } from "../remote/connect.ts";
 import { stolen } from "../remote/stolen.ts";
 
@@ -47,6 +48,9 @@ export const siteCommand: CommandGroup = {
       summary: "enrol sites in the fleet, and create their credentials",
       operands: "SITE...",
       flags: [
+        boxesFlag(
+          `how many boxes each site has; a new site starts once they are all on (default ${DEFAULT_BOXES})`,
+        ),
         {
           name: "generate-password",
           doc: "for your own broker: give each site a random password, and write it to secrets/SITE.password",
@@ -55,6 +59,7 @@ export const siteCommand: CommandGroup = {
       ],
       examples: {
         "trivet site create 0421": "writes secrets/0421.site, and adds the site's login to server/",
+        "trivet site create 0007 --boxes 1": "enrols a site whose only box starts by itself",
         "trivet site create $(cat sites.txt)": "enrols all of these sites, or none if one is invalid",
       },
       run: exclusively(enrol),

@@ -22,6 +22,7 @@ import {
 import { assertServerPresent, COPY_SERVER, letIn, listPrivilegedUsers } from "./directory/server.ts";
 import { readGrantKey } from "./grants.ts";
 import { describeSites } from "./rollout/site-progress.ts";
+import { readBoxesFlag } from "./site-size.ts";
 
 const CONSOLE_PASSWORD_BYTES = 10;
 
@@ -192,10 +193,12 @@ function issue(
   ];
   const passwordFile = password === null || fleet.hasServer ? undefined : (givenFile ?? passwordPath(site));
   const isWritten = passwordFile !== undefined && givenFile === undefined;
+  const boxes = readBoxesFlag(args) ?? fleet.sites[site]?.boxes;
   return {
     site,
     entry: {
       key,
+      ...(boxes !== undefined && { boxes }),
       flags,
       ...(order && { replaced: order.replaced }),
       ...(broker !== fleet.broker && { broker }),

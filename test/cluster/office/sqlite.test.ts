@@ -15,7 +15,7 @@ t.test("head office in one SQLite file", async (t) => {
   if (!t.passing()) return;
 
   await t.test("the sales that a recovery gives up stay at head office", async (t) => {
-    const prepare = (nth: number) => office.prepareBox("0100", `till-${nth}`, "--bootstrap-expect", "3");
+    const prepare = (nth: number) => office.prepareBox("0100", `till-${nth}`);
     const [first, second, third] = [await prepare(1), await prepare(2), await prepare(3)];
     for (const box of [first, second, third]) box.start();
     const [old, recovered] = [new Shop(first), new Shop(third)];

@@ -18,7 +18,7 @@ async function connect(t: Test, desk: Desk): Promise<URL> {
 t.test("an operator works at remote sites", async (t) => {
   const office = await Office.open(t, "0421", "0007", "0008");
   const collected = await office.collect(t);
-  const lone = await office.prepareBox("0007", "till-1", "--remote-access", "reader");
+  const lone = await office.prepareBox("0007", "till-1", "--boxes=1", "--remote-access", "reader");
   lone.start();
   const boxes = await office.openSite("0421");
   await new Till(boxes).sell();

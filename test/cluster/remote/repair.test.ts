@@ -41,7 +41,8 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
 
   await step("`card` notices that the site has changed its key", async (t) => {
     const before = await office.read("secrets/0421.cluster-key");
-    const stale = await office.prepareBox("0421", "stale");
+    // Any other stale card would only wait.
+    const stale = await office.prepareBox("0421", "stale", "--boxes=1");
     t.match(await office.try("--site 0421 key rotate"), {
       code: 2,
       stderr: /locks out:\n- spare cards.*add --yes/s,

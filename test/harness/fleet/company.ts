@@ -123,7 +123,7 @@ export class Company {
 
   /** Starts a site of one blank box. */
   async openSite(site: string, ...flags: readonly string[]): Promise<Shop> {
-    const shop = new Shop(await this.office.prepareBox(site, "till", ...flags));
+    const shop = new Shop(await this.office.prepareBox(site, "till", "--boxes=1", ...flags));
     shop.box.start();
     return shop;
   }

@@ -82,6 +82,7 @@ export class Office extends Desk {
   readonly #lines: string[] = [];
   #mosquitto: ChildProcess | null = null;
 
+  /** `sites` may end with flags for `site create`. */
   static async open(t: Pick<Test, "teardown">, ...sites: readonly string[]): Promise<Office> {
     const office = new Office(await mkdtemp(join(tmpdir(), "trivet-office-")));
     t.teardown(async () => {
@@ -126,12 +127,18 @@ export class Office extends Desk {
     );
   }
 
-  /** Runs `trivet card`, and returns a box that has the card's files. The box is off. */
+  /** Puts the site's next boxes on another network, where they do not find its earlier ones. */
+  changeNetwork(site: string): void {
+    this.#peers.delete(site);
+  }
+
+  /** Runs `trivet card`, and returns a box that has the card's files. The box is off. `--boxes=N` is for the card, and other flags for the agent. */
   async prepareBox(site: string, name: string, ...flags: readonly string[]): Promise<AgentProcess> {
     const card = this.path(`card-${this.#boxes.length}`);
     await mkdir(join(card, "trivet"), { recursive: true });
     await writeFile(join(card, "trivet/README.txt"), "");
-    await this.run(`card ${card} --site ${site} --name ${name}`);
+    const isForCard = (flag: string): boolean => flag.startsWith("--boxes=");
+    await this.run(`card ${card} --site ${site} --name ${name}`, ...flags.filter(isForCard));
     const [http = 0, mqtt = 0] = await freePorts(2);
     const peers = this.#peers.get(site) ?? [];
     this.#peers.set(site, [...peers, "--peer", `mqtts://127.0.0.1:${mqtt}`]);
@@ -147,7 +154,7 @@ export class Office extends Desk {
       http,
       mqtt,
       key: join(card, "trivet/trivet-key"),
-      args: [...files, "--app-dir", `${card}-apps`, ...peers, ...flags],
+      args: [...files, "--app-dir", `${card}-apps`, ...peers, ...flags.filter((flag) => !isForCard(flag))],
     });
     this.#boxes.push(box);
     return box;
@@ -155,7 +162,7 @@ export class Office extends Desk {
 
   /** Starts the boxes `till-1` to `till-3` of a site. Resolves once all three vote, and head office knows them. */
   async openSite(site: string): Promise<readonly [AgentProcess, AgentProcess, AgentProcess]> {
-    const prepare = (nth: number) => this.prepareBox(site, `till-${nth}`, "--bootstrap-expect", "3");
+    const prepare = (nth: number) => this.prepareBox(site, `till-${nth}`);
     const boxes = [await prepare(1), await prepare(2), await prepare(3)] as const;
     for (const box of boxes) box.start();
     for (const box of boxes)

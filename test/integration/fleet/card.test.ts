@@ -70,6 +70,7 @@ t.test("card refuses bad input, and changes nothing", async (t) => {
     ["TRIVET", /Pass either --site SITE, or --key FILE/],
     ["TRIVET --site 0412", /no site 0412.*0421/],
     [`TRIVET ${site} --name Till_1`, /--name must be/],
+    [`TRIVET ${site} --boxes 0`, /--boxes: found "0", but .* from 1 to 9/],
     [`TRIVET ${site} --ssh-key .ssh/id_ed25519`, /id_ed25519 is not an SSH public key/],
     [`TRIVET ${site} --address 192.168.1.21`, /with a prefix length/],
     [`TRIVET ${site} --address 192.168.1.21/24 --gateway 192.168.2.1`, /another address in the network/],
@@ -150,6 +151,23 @@ t.test("a card stays with its site, and a used one gets only what the flags name
   await write("secrets/0421.cluster-key", "0".repeat(64));
   t.match(await trivet("card TRIVET --site 0421 --apn internet"), { code: 0, stdout: /for till-1 / });
   t.strictSame(await list("TRIVET/trivet"), [...kept, "network.yaml"].sort());
+});
+
+t.test("a card creates a cluster alone only if its site has a single box", async (t) => {
+  const { trivet, read, list, remove } = await openDesk(t);
+  await trivet("site create 0001 --boxes 1");
+  await trivet("site rekey 0001");
+  for (const [flags, boxes, stdout] of [
+    ["--site 0421", 3, /waits until 3 new boxes are on/],
+    ["--key secrets/0007.cluster-key", 3, /waits until 3/],
+    ["--site 0001", 1, /creates one alone/],
+    ["--site 0001 --boxes 3", 3, /waits until 3/],
+  ] as const) {
+    for (const name of await list("TRIVET/trivet"))
+      if (name !== "README.txt") await remove(`TRIVET/trivet/${name}`);
+    t.match(await trivet(`card TRIVET ${flags}`), { code: 0, stdout });
+    t.match(load(await read("TRIVET/trivet/trivet.yaml")), { "bootstrap-expect": boxes }, flags);
+  }
 });
 
 t.test("a card that was written only in part does not give its secrets to another cluster", async (t) => {

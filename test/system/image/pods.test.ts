@@ -33,7 +33,7 @@ t.test("a box with the amd64 image", async (t) => {
     agents: 0,
   });
   const { office } = shop;
-  const box = await shop.addBox("--name", "till-1", "--apn", "internet.example");
+  const box = await shop.addBox("--name", "till-1", "--boxes", "1", "--apn", "internet.example");
   const step = stepsOf(t);
   const logElapsed = await switchOn(t, box, { hasNoise: false });
 

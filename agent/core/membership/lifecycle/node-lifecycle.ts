@@ -72,6 +72,8 @@ export interface NodeLifecycleOptions extends SharedOptions, Context {
   readonly expect: number;
   /** True if this node has a way to find other nodes: brokers are configured, or can be discovered. */
   readonly hasSeeds: boolean;
+  /** True if it discovers nodes that are not configured. Meeting `expect` newcomers then does not show that the site has no others. */
+  readonly discovers?: boolean;
   readonly data: DataDirectory;
   readonly storage: MemberStorage;
   /** Rates how suitable this box is for holding a replica. */
@@ -296,9 +298,9 @@ export class NodeLifecycle {
   }
 
   #discoveryMs(newcomers: number): number {
-    const { hasSeeds, expect } = this.#options;
+    const { hasSeeds, discovers, expect } = this.#options;
     if (this.#intent().awaitsCluster) return LONG_DISCOVERY_MS;
-    if (!hasSeeds || expect > 1) return 0;
+    if (!hasSeeds || (expect > 1 && !discovers)) return 0;
     return newcomers < SITE_SIZE ? DISCOVERY_MS : SHORT_DISCOVERY_MS;
   }
 

@@ -37,6 +37,8 @@ export interface IssuedGrant extends Omit<Grant, "fleet"> {
 interface EnrolledSite {
   /** The public key that verifies the site's reports, as PEM. */
   readonly key: string;
+  /** The number of boxes at the site, without spare ones. Absent if that is `DEFAULT_BOXES`. */
+  readonly boxes?: number;
   /** The site's earlier keys, oldest first. Absent if it has had none. */
   readonly replaced?: readonly ReplacedKey[];
   /** Absent if the site uses the fleet's default broker. */

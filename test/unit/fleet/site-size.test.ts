@@ -1,0 +1,23 @@
+import { t } from "tap";
+import type { Fleet } from "../../../agent/head-office/fleet/directory/fleet-file.ts";
+import { sizeOfSite } from "../../../agent/head-office/fleet/site-size.ts";
+import { parseReport } from "../../../agent/services/fleet/site/fleet-report.ts";
+
+function sizeOf(enrolled: unknown, reported: number): number {
+  const fleet = { sites: { "0421": { key: "", boxes: enrolled } } } as unknown as Fleet;
+  const boxes = Array.from({ length: reported }, () => ({ name: "till" }));
+  return sizeOfSite(
+    fleet,
+    "0421",
+    parseReport({ state: "applied", seen: {}, software: {}, problems: [], boxes }),
+  );
+}
+
+t.test("sizeOfSite() follows a site that has grown, but not one that has lost boxes", async (t) => {
+  t.equal(sizeOf(1, 1), 1);
+  t.equal(sizeOf(1, 3), 3, "nobody has updated fleet.json");
+  t.equal(sizeOf(undefined, 1), 3, "a recovered site");
+  t.equal(sizeOf(undefined, 4), 3, "a dead box has not been removed");
+  t.equal(sizeOf(5, 3), 5);
+  t.throws(() => sizeOf("many", 1), /"boxes" of site 0421 in fleet.json: found "many"/);
+});
