@@ -85,7 +85,8 @@ export const FLEET_TOPICS: Readonly<Record<TopicName, FleetTopic>> = {
     from: "site",
     to: "operator, collector",
     protection: "signed",
-    payload: "[The report](#the-report), as JSON.",
+    payload:
+      "[The report](#the-report), as JSON. After it connects, the site reads one message here and unsubscribes. That shows whether another cluster reports in its name.",
   },
   data: {
     ...PACKET,
@@ -143,14 +144,15 @@ export const EXAMPLE_REPORT = `{
   "seen": {"fleet": 1798801033, "site": null},
   "trusts": ["ad2c5003e7d14a67d4248b03d1a3ed5d"],
   "revokedMs": 1798801034004,
+  "cluster": "5b1f0c7e",
   "clusterKey": "c30917e46c561c82e738072d10af10f5",
   "health": "ok",
   "problems": [],
   "nodes": 3,
   "boxes": [
-    {"name": "n1", "isVoter": true, "agent": "0.1.0"},
-    {"name": "n2", "isVoter": true, "agent": "0.1.0"},
-    {"name": "n3", "isVoter": true, "agent": "0.1.0"}
+    {"id": "256deb58", "name": "n1", "isVoter": true, "agent": "0.1.0"},
+    {"id": "78c3ba34", "name": "n2", "isVoter": true, "agent": "0.1.0"},
+    {"id": "ead5997e", "name": "n3", "isVoter": true, "agent": "0.1.0"}
   ],
   "voters": 3,
   "tolerates": 1,

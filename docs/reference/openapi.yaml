@@ -3287,6 +3287,9 @@ components:
             The time of the newest list of revoked grants that all running boxes have, in milliseconds since 1970. It is 0 if they have
             none.
           type: integer
+        cluster:
+          description: The first 8 digits of the cluster's id. They change when the site is recovered or rebuilt.
+          type: string
         clusterKey:
           description: The id of the site's cluster key. The id does not reveal the key.
           type: string
@@ -3336,6 +3339,9 @@ components:
           items:
             type: object
             properties:
+              id:
+                description: The first 8 digits of the box's node id.
+                type: string
               name:
                 description: The box's name.
                 type: string
@@ -3348,6 +3354,7 @@ components:
                   - string
                   - 'null'
             required:
+              - id
               - name
               - isVoter
               - agent
@@ -3392,6 +3399,7 @@ components:
         - seen
         - trusts
         - revokedMs
+        - cluster
         - clusterKey
         - health
         - problems

@@ -59,6 +59,7 @@ function enter(site: string, url: string): void {
         seen: { fleet: version, site: null },
         revokedMs: 0,
         boxes: [],
+        cluster: "",
         clusterKey: "0".repeat(16),
         nodes: 3,
         voters: 3,

@@ -27,7 +27,7 @@ export interface BrokerGuards {
 }
 
 /**
- * An MQTT 3.1.1 client for one connection to a broker that may be hostile. It supports QoS 0 and 1, and cannot unsubscribe.
+ * An MQTT 3.1.1 client for one connection to a broker that may be hostile. It supports QoS 0 and 1. An UNSUBSCRIBE has no deadline, so do not wait for one.
  *
  * The `mqtt` package trusts its broker: it throws on some malformed packets, queues without limit, and waits forever for acknowledgements.
  * So the package never touches the socket. It gets one valid packet at a time, and its output is counted.

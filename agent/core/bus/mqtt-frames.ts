@@ -39,7 +39,7 @@ const EMPTY = Buffer.alloc(0);
 /** The maximum size of the remaining length field in a fixed header (MQTT 3.1.1, 2.2.3). */
 const LENGTH_BYTES_MAX = 4;
 /** The first bytes of the other packets that a broker may send (MQTT 3.1.1, 2.2). */
-const [CONNACK, PUBACK, SUBACK, PINGRESP] = [0x20, 0x40, 0x90, 0xd0];
+const [CONNACK, PUBACK, SUBACK, UNSUBACK, PINGRESP] = [0x20, 0x40, 0x90, 0xb0, 0xd0];
 /** The QoS flags in the first byte of a PUBLISH. */
 const [QOS_1, QOS_2] = [0x02, 0x04];
 const PACKET_ID_BYTES = 2;
@@ -119,6 +119,7 @@ export class PacketReader {
       case CONNACK:
         return this.#isFirst && remainingLength === 2;
       case PUBACK:
+      case UNSUBACK:
         return remainingLength === PACKET_ID_BYTES;
       case SUBACK:
         return remainingLength > PACKET_ID_BYTES && remainingLength <= this.#remainingLengthMax;

@@ -76,6 +76,7 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
   revokedMs: integer(
     "The time of the newest list of revoked grants that all running boxes have, in milliseconds since 1970. It is 0 if they have none.",
   ),
+  cluster: text("The first 8 digits of the cluster's id. They change when the site is recovered or rebuilt."),
   clusterKey: text("The id of the site's cluster key. The id does not reveal the key."),
   health: oneOf("The worst severity among `problems`, as a word.", keysOf(HEALTHS)),
   problems: list(
@@ -86,6 +87,7 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
   boxes: list(
     "The site's boxes, including unreachable ones, sorted by name. The list has at most 20 entries.",
     object<BoxReport>("", {
+      id: text("The first 8 digits of the box's node id."),
       name: text("The box's name."),
       isVoter: boolean("True if the box is a voter."),
       agent: nullable(text("The version of the box's agent, or null if the box is unreachable.")),

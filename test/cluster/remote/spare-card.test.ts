@@ -1,5 +1,11 @@
+import { appendFile } from "node:fs/promises";
 import { t } from "tap";
+import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { Office, Till } from "../../harness/fleet/desk.ts";
+
+function isSplit({ problems }: AgentStatus): boolean {
+  return problems.some(({ id }) => id === "there-are-two-clusters");
+}
 
 t.test("two spare boxes boot before their switch ports forward", async (t) => {
   const office = await Office.open(t, "0421");
@@ -37,4 +43,37 @@ t.test("two spare boxes boot before their switch ports forward", async (t) => {
     `Removed till-3 (${dead.id.slice(0, 8)}) from`,
     "of two boxes with one name, the dead one is removed",
   );
+});
+
+t.test("a site with a single box is rebuilt, and its old box comes back elsewhere", async (t) => {
+  const office = await Office.open(t, "0007", "--boxes=1");
+  // A site that lacks a captured table is degraded, and so reconnects to the broker within seconds.
+  await appendFile(office.path("fleet.yaml"), "settings: { capture: [missing] }\n");
+  await office.run("fleet publish");
+  const untilReported = (name: string) =>
+    office.until("fleet status 0007 --json", new RegExp(`not-captured.*"hasAnswered": true.*"${name}"`, "s"));
+  const old = await office.prepareBox("0007", "till-1");
+  old.start();
+  await new Till([old]).sell();
+  await untilReported("till-1");
+  await old.kill();
+
+  office.changeNetwork("0007");
+  const fresh = await office.prepareBox("0007", "till-2");
+  fresh.start();
+  await new Till([fresh]).sell();
+  t.notMatch(await untilReported("till-2"), /two-clusters/, "a cluster that has ended is no rival");
+
+  old.start();
+  t.match(
+    await office.until("fleet status 0007", /#there-are-two-clusters/),
+    /Another cluster reports to head office as this site\. Its boxes: till-[12]\./,
+  );
+
+  await fresh.untilStatus("it knows", isSplit);
+  await old.kill();
+  const token = await office.run("token create --join", ...fresh.adminFlags);
+  old.start("--token", token.trim());
+  // Head office may learn of this only ten minutes later, because a site that keeps losing its uplink backs off.
+  await fresh.untilStatus("the rival has joined", (status) => !isSplit(status));
 });

@@ -37,6 +37,7 @@ function start(
   clock = systemClock,
 ) {
   const documents: string[] = [];
+  const retained: string[] = [];
   const enrolment: Enrolment = {
     ...{ ...PLACE, password, operators: [publicKey], identity: privateKey },
     ...{ authorities: null, certificate: null, proxy: null, ...access },
@@ -49,10 +50,36 @@ function start(
       documents.push(...Object.values(found).map((body) => Buffer.from(body).toString())),
     onTooLarge: () => documents.push("too large"),
     onReportRequested: () => undefined,
+    onRetainedReport: (report) => retained.push(report.toString()),
   });
   t.teardown(() => uplink.close(true));
-  return { uplink, documents };
+  return { uplink, documents, retained };
 }
+
+t.test("an uplink reads one report after a reconnect, and none that is older than its own", async (t) => {
+  const [port = 0] = await freePorts(1);
+  const broker = await Mosquitto.start({ port, users: null });
+  t.teardown(() => broker.end());
+  const { status, site } = fleetTopics(PLACE);
+  const other = await connectAsync(broker.url);
+  t.teardown(() => other.endAsync(true));
+  const seen: string[] = [];
+  other.on("message", (_, payload) => seen.push(payload.toString()));
+  await other.subscribeAsync(status);
+  await other.publishAsync(status, "earlier", { retain: true, qos: 1 });
+  const { uplink, documents, retained } = start(t, { broker: broker.url });
+  uplink.publishReport(Buffer.from("own"));
+  await until("it has reported", DEADLINE_MS, async () => seen.includes("own") || null);
+  await other.publishAsync(status, "rival", { retain: true, qos: 1 });
+  await other.publishAsync(site, "later", { retain: true, qos: 1 });
+  await until("all has arrived", DEADLINE_MS, async () => documents.includes("later") || null);
+  t.strictSame([retained, uplink.fault], [[], null]);
+
+  const rival = await connectAsync(broker.url, { clientId: PLACE.site, reconnectPeriod: 0 });
+  t.teardown(() => rival.endAsync(true));
+  await until("it has reconnected", DEADLINE_MS, async () => documents.length > 1 || null);
+  t.strictSame([retained, uplink.fault], [["rival"], null]);
+});
 
 t.test("an uplink reaches its broker", async (t) => {
   const [plain = 0, secure = 0, web = 0, secureWeb = 0, nobody = 0] = await freePorts(5);

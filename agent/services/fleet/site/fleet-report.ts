@@ -54,6 +54,8 @@ export interface NodeFleetStatus extends DataStatus, AccessStatus {
 }
 
 export interface BoxReport {
+  /** See `shortId`. */
+  readonly id: string;
   readonly name: string;
   readonly isVoter: boolean;
   /** The release of the box's agent, or null if the box is unreachable. */
@@ -102,6 +104,8 @@ export interface FleetReport extends DataStatus {
   readonly trusts: readonly string[];
   /** The Unix time in milliseconds of the newest list of revoked grants that all running boxes have, or 0. */
   readonly revokedMs: number;
+  /** The `shortId` of the site's cluster. It changes when the site is recovered or rebuilt. */
+  readonly cluster: string;
   /** The id of the cluster key, which does not reveal the key. */
   readonly clusterKey: string;
   readonly nodes: number;
@@ -152,6 +156,11 @@ function isFlat(found: unknown): found is JsonObject {
   );
 }
 
+/** Abbreviates the id of a node or a cluster. */
+export function shortId(id: string): string {
+  return id.slice(0, 8);
+}
+
 /** Identifies a document by its content. */
 export function hashDocument(content: Uint8Array): string {
   return createHash("sha256").update(content).digest("hex").slice(0, 16);
@@ -191,6 +200,7 @@ export function buildReport(input: {
   readonly atS: number;
   readonly etag: string;
   readonly trusts: readonly string[];
+  readonly clusterId: string;
   readonly clusterKey: string;
   readonly documents: Readonly<Record<"fleet" | "site", CheckedDocument | null>>;
   readonly health: SiteHealth;
@@ -226,6 +236,7 @@ export function buildReport(input: {
     seen: { fleet, site: own },
     trusts,
     revokedMs: Math.min(...all.map((status) => status?.revokedMs ?? 0)),
+    cluster: shortId(input.clusterId),
     clusterKey: input.clusterKey,
     health: healthOf(problems),
     problems,
@@ -285,7 +296,8 @@ function listBoxes({ status, peers, names }: SiteView, up: SiteHealth["statuses"
     const { name, version = "unknown" } =
       id === status.node.id ? { ...status.node, version: status.version } : (peers.get(id)?.presence ?? {});
     return {
-      name: name || recorded.get(id) || member?.name || id.slice(0, 8),
+      id: shortId(id),
+      name: name || recorded.get(id) || member?.name || shortId(id),
       isVoter: member !== undefined && member.role !== "learner",
       agent: (member?.reachable ?? up.has(id)) ? version : null,
     };

@@ -203,6 +203,7 @@ export class FleetSite {
       atS,
       etag,
       trusts,
+      clusterId: this.#options.clusterId() ?? "",
       clusterKey: this.#options.clusterKeyId(),
       documents,
       health,
@@ -254,7 +255,7 @@ export class FleetSite {
     this.#health = health;
     const { siteFile, clusterId, bus } = this.#options;
     const isUnenrolled = this.#known === null && this.#mirror.all?.has(ENROLMENT) === false;
-    // A spare card with a stale cluster key forms a cluster of its own. It must not take the uplink from the site that it cannot join.
+    // A spare card with a stale cluster key may form a cluster of its own. It must not take the uplink from the site that it cannot join.
     const isStray = bus.keyMismatches().length >= health.statuses.size;
     if (isUnenrolled && !isStray && siteFile !== null && this.#fileReadFor !== clusterId())
       void this.#joinByFile(siteFile);

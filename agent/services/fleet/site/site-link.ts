@@ -1,3 +1,4 @@
+import { createPublicKey } from "node:crypto";
 import type { StreamService } from "../../../core/datastore/stream-service.ts";
 import { createProblem, needsAttention, type Problem } from "../../../core/status/problems.ts";
 import type { Context } from "../../../platform/async/context.ts";
@@ -22,8 +23,10 @@ import {
   type FleetReport,
   hashDocument,
   type NodeFleetStatus,
+  openReport,
   type SiteHealth,
 } from "./fleet-report.ts";
+import { Rival } from "./rival.ts";
 import { type Standing, Uplink } from "./uplink.ts";
 
 /** The fallback interval for tasks that are normally woken as soon as they have work. */
@@ -70,6 +73,7 @@ export class SiteLink {
   readonly #options: LinkOptions;
   readonly #site: Site;
   readonly #holder: LinkHolder;
+  readonly #rival: Rival;
   readonly #storing: Task;
   readonly #requestedReport: Timeout;
   #uplink: Uplink | null = null;
@@ -95,6 +99,7 @@ export class SiteLink {
     this.#options = options;
     this.#site = site;
     this.#holder = new LinkHolder(options);
+    this.#rival = new Rival(options.clock);
     this.#storing = scope.every(IDLE_MS, () => this.#storeOffered());
     this.#requestedReport = scope.timeout();
     scope.defer(() => this.drop(this.#isOnlyNode));
@@ -105,6 +110,7 @@ export class SiteLink {
     const [node, uplink] = [this.#options.nodeName, this.#uplink];
     const officeProblem = this.#sending?.sender.problem;
     const problems = [
+      ...this.#rival.problems,
       ...this.#refused.values(),
       ...Object.entries({ broker: uplink, "next broker": this.#nextUplink }).flatMap(([subject, link]) =>
         link?.fault ? [changeProblem("head-office-is-unreachable", subject, link.fault, node)] : [],
@@ -128,6 +134,7 @@ export class SiteLink {
    */
   reconcile(health: SiteHealth, known: StoredFleet | null, isStray: boolean): void {
     this.#isOnlyNode = health.statuses.size === 1;
+    this.#rival.reconcile(health.statuses.keys());
     this.#leaderlessSinceMs =
       health.leader === null ? (this.#leaderlessSinceMs ?? this.#options.clock.nowMs()) : null;
     const hasQuorum = health.leader !== null && !isStray;
@@ -245,6 +252,10 @@ export class SiteLink {
       onReceipt: (receipt) => this.#sending?.sender.onReceipt(receipt),
       onFrame: (frame) => this.#site.onFrame(frame, this.#speaksForSite),
       onRevocations: (list) => this.#site.onRevocations(list),
+      onRetainedReport: (bytes) => {
+        const report = openReport(bytes, createPublicKey(enrolment.identity));
+        if (report !== null) this.#rival.onReport(report, this.#options.clusterId() ?? "");
+      },
       standing: () => this.#standing,
       onTooLarge: () =>
         this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),

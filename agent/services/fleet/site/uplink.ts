@@ -36,7 +36,8 @@ const POLL_MS_MAX = 3_600_000;
 /** If this many consecutive connections each last less than `SHORT_MS`, another client is probably using this site's id. */
 const SHORT_MAX = 3;
 const SHORT_MS = 60_000;
-const CONTESTED_MS = 600_000;
+/** How long a site then stays away. */
+export const CONTESTED_MS = 600_000;
 /** How long a displaced box without a quorum waits. This exceeds `SHORT_MS`, so that the other side does not think itself contested. */
 const YIELD_MS = 75_000;
 const CONTESTED =
@@ -75,12 +76,13 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
   } as const;
 }
 
-/** The topics that a site subscribes to. */
+/** The topics that a site subscribes to. It leaves `status` after one message, so that its reports do not cross the uplink twice. */
 export const SITE_READS = [
   "fleet",
   "site",
   "resent",
   "online",
+  "status",
   "poll",
   "pollSite",
   "receipt",
@@ -128,6 +130,8 @@ interface UplinkOptions extends Context {
   readonly onReceipt?: (receipt: Buffer) => void;
   readonly onFrame?: (frame: Buffer) => void;
   readonly onRevocations?: (list: Buffer) => void;
+  /** Called after a reconnect with the report that the broker has retained, but only if it had accepted one from this uplink before. */
+  readonly onRetainedReport?: (report: Buffer) => void;
   /** Returns the state of this box's side of the site. By default, that is `whole`. */
   readonly standing?: () => Standing;
 }
@@ -152,6 +156,10 @@ export class Uplink {
   #isReaching = false;
   #documents: Documents = {};
   #report: Uint8Array | null = null;
+  /** True once the broker has acknowledged a report. */
+  #hasReported = false;
+  /** Takes the first message on `status` after subscribing. Null once that has arrived. */
+  #onStatus: ((report: Buffer) => void) | null = null;
 
   constructor(options: UplinkOptions) {
     this.#options = options;
@@ -302,6 +310,13 @@ export class Uplink {
 
   #subscribe(client: BrokerClient): void {
     let isRefused = false;
+    const hadReported = this.#hasReported;
+    this.#onStatus = (report) => {
+      this.#onStatus = null;
+      if (this.#scope.isClosed) return;
+      client.unsubscribe(this.#topics.status, () => undefined);
+      if (hadReported) this.#options.onRetainedReport?.(report);
+    };
     // QoS 1 would add nothing in a clean session, and on NATS it needs a replicated consumer per topic, which fails while a node is down.
     const packets = inParts(
       SITE_READS.map((name) => this.#topics[name]),
@@ -334,7 +349,7 @@ export class Uplink {
   }
 
   #onMessage(topic: string, payload: Buffer): void {
-    const { fleet, site, online, poll, pollSite, receipt, tunnelIn, revoked, resent } = this.#topics;
+    const { fleet, site, online, status, poll, pollSite, receipt, tunnelIn, revoked, resent } = this.#topics;
     if (topic === resent) {
       const found = parseResent(payload);
       if (found === null) return;
@@ -355,6 +370,7 @@ export class Uplink {
       this.#options.onReportRequested(
         Math.min(POLL_MS_MAX, 1_000 * Math.max(0, Number(payload.toString()) || 0)),
       );
+    else if (topic === status) this.#onStatus?.(payload);
     else if (topic === receipt) this.#options.onReceipt?.(payload);
     else if (topic === tunnelIn) this.#options.onFrame?.(payload);
     else if (topic === revoked) this.#options.onRevocations?.(payload);
@@ -369,7 +385,9 @@ export class Uplink {
   /** Publishes a retained message. Errors are ignored, since the message is sent again after reconnecting. */
   #publishRetained(where: "online" | "status", payload: string | Uint8Array): void {
     const options = { qos: 1, retain: true } as const;
-    this.#client?.publish(this.#topics[where], Buffer.from(payload), options, () => undefined);
+    this.#client?.publish(this.#topics[where], Buffer.from(payload), options, (error) => {
+      this.#hasReported ||= where === "status" && !error;
+    });
   }
 }
 
