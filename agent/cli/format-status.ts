@@ -108,9 +108,16 @@ function fleetLines(report: FleetReport | null): readonly string[] {
   return [printable(`site ${site}: ${state}, ${versions}`), ...softwareLines(report)];
 }
 
-function softwareLines({ software }: SoftwareReport): readonly string[] {
-  const installed = describeSoftware(software);
-  return installed ? [printable(`installed: ${installed}`)] : [];
+function softwareLines({ software, patchedAt = {} }: SoftwareReport): readonly string[] {
+  const lists = { installed: describeSoftware(software), patched: describePatches(patchedAt) };
+  return Object.entries(lists).flatMap(([title, list]) => (list ? [printable(`${title}: ${list}`)] : []));
+}
+
+/** Returns a list such as `till-1 2027-01-04, till-2 2026-12-28`. */
+export function describePatches(patchedAt: NonNullable<SoftwareReport["patchedAt"]>): string {
+  return Object.entries(patchedAt)
+    .map(([box, unixS]) => `${box} ${new Date(1_000 * unixS).toJSON()?.slice(0, 10) ?? "-"}`)
+    .join(", ");
 }
 
 /** Returns a list such as `menu 31; trivet 0.3, 0.4`. */

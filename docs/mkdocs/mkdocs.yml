@@ -61,6 +61,7 @@ nav:
           - Head office: head-office.md
           - Remote access: remote-access.md
           - Updates: updates.md
+          - Patches: patches.md
           - Firmware: firmware.md
       - Security:
           - Security: security.md

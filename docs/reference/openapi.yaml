@@ -3231,6 +3231,13 @@ components:
           type: object
           additionalProperties:
             type: string
+        patchedAt:
+          description: >-
+            The [patch date](../patches.md#see-what-is-patched) of each reachable box that has one, by the box's name, in seconds since
+            1970. Absent if there is none.
+          type: object
+          additionalProperties:
+            type: integer
         hasInstaller:
           description: True if the installer has responded to this agent's last request.
           type: boolean
@@ -3374,6 +3381,13 @@ components:
           type: object
           additionalProperties:
             type: string
+        patchedAt:
+          description: >-
+            The [patch date](../patches.md#see-what-is-patched) of each reachable box that has one, by the box's name, in seconds since
+            1970. Absent if there is none.
+          type: object
+          additionalProperties:
+            type: integer
         failed:
           description: The number of failed changes and unhealthy apps, for monitoring tools that handle only numbers.
           type: integer

@@ -2,7 +2,7 @@ import { stat } from "node:fs/promises";
 import { pause, systemClock } from "../../platform/clock.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { hashFile } from "../../services/fleet/artifact.ts";
+import { hashFile, PATCHES } from "../../services/fleet/artifact.ts";
 import { listPresent } from "../../services/fleet/artifact-policy.ts";
 import { ID_BYTES, isTransaction, type Transaction } from "../../services/update/transaction.ts";
 import { type ApiResponse, errorFromResponse, getApi, parseResponse } from "../api-client.ts";
@@ -133,10 +133,8 @@ function describe({ manifest, step, attempt, failure }: Transaction): string {
   if (failure === null)
     return isOver ? `${what} is installed.` : `${what} is being installed (${step}).${again}`;
   const since = `because the ${failure.step} step failed: ${failure.reason}`;
-  const left =
-    failure.result === "not rolled back"
-      ? "\nThis box has no rollback hook, so the changes remain in place."
-      : "";
+  const why = manifest.kind === PATCHES ? "Patches cannot be rolled back" : "This box has no rollback hook";
+  const left = failure.result === "not rolled back" ? `\n${why}, so the changes remain in place.` : "";
   return isOver
     ? `${what}: ${failure.result} ${since}${left}`
     : `Cancelling the installation of ${what} (${step}) ${since}${again}`;

@@ -46,9 +46,13 @@ export function SitePage({ site }: { readonly site: string }): preact.JSX.Elemen
 }
 
 function boxesOf({ report }: SiteView): Pairs {
+  const patchesOf = (name: string): string => {
+    const unixS = report?.patchedAt?.[name];
+    return typeof unixS === "number" ? `, patched ${formatAge(1_000 * unixS)}` : "";
+  };
   return (report?.boxes ?? []).map(({ name, isVoter, agent }) => [
     `${name}`,
-    `${isVoter ? "voter" : "no vote"}, ${agent === null ? "unreachable" : `agent ${agent}`}`,
+    `${isVoter ? "voter" : "no vote"}, ${agent === null ? "unreachable" : `agent ${agent}`}${patchesOf(name)}`,
     agent === null ? "bad" : "",
   ]);
 }

@@ -2,6 +2,7 @@ import { createReadStream, existsSync } from "node:fs";
 import {
   type Command,
   type CommandGroup,
+  type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
   printResult,
@@ -19,36 +20,52 @@ import { BROKER_FLAGS } from "../fleet/broker/with-broker.ts";
 import { BUILD_FLAGS, buildFromFiles, describeBuild, signed } from "../fleet/build-artifact.ts";
 import { exclusively } from "../fleet/directory/fleet-file.ts";
 import { artifactKeyFlag, FLEET_KEY } from "../fleet/directory/secrets.ts";
-import { ARTIFACT_KEY, add, deploy, ENTRY_FLAGS } from "../fleet/install.ts";
+import { ARTIFACT_KEY, add, DESTINATION_FLAGS, deploy, ENTRY_FLAGS } from "../fleet/install.ts";
+import { patch } from "../fleet/patch.ts";
 import { RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
 import { publishCommand } from "./update-publish.ts";
 
 const KEY = artifactKeyFlag();
 
+const ROLLOUT_FLAGS: readonly FlagSpec[] = [
+  FLEET_KEY,
+  ARTIFACT_KEY,
+  {
+    name: "window",
+    placeholder: "WINDOW",
+    doc: 'set the update window, such as "02:00-05:00 Europe/Vienna" or always',
+  },
+  ...STEP_FLAGS,
+  ...RUN_FLAGS,
+  SKIP,
+];
+
 const deployCommand: Command = {
   name: "deploy",
   summary: "roll out software: build and sign an artifact, publish it in steps, and watch the sites",
   operands: "FILE...",
-  flags: [
-    ...ENTRY_FLAGS,
-    FLEET_KEY,
-    ARTIFACT_KEY,
-    {
-      name: "window",
-      placeholder: "WINDOW",
-      doc: 'set the update window, such as "02:00-05:00 Europe/Vienna" or always',
-    },
-    ...STEP_FLAGS,
-    ...RUN_FLAGS,
-    SKIP,
-    ...BUILD_FLAGS,
-    ...BROKER_FLAGS,
-  ],
+  flags: [...ENTRY_FLAGS, ...ROLLOUT_FLAGS, ...BUILD_FLAGS, ...BROKER_FLAGS],
   examples: {
     "trivet update deploy trivet_0.4.0_all.deb --pilots 0007":
       "updates site 0007 first, and stops if a box has to roll back",
   },
   run: deploy,
+};
+
+const patchCommand: Command = {
+  name: "patch",
+  summary: "roll out the distribution's security updates, which cannot be rolled back",
+  flags: [
+    ...DESTINATION_FLAGS,
+    ...ROLLOUT_FLAGS,
+    { name: "retry", doc: "start although the last patch rollout has failed or was undone" },
+    ...BROKER_FLAGS,
+  ],
+  examples: {
+    "trivet update patch --pilots 0007":
+      "patches site 0007 first, one box at a time, and reboots the boxes that need it",
+  },
+  run: patch,
 };
 
 const createCommand: Command = {
@@ -123,6 +140,7 @@ export const updateCommand: CommandGroup = {
   summary: "pack and sign software, and install it on a fleet or on this box",
   subcommands: [
     deployCommand,
+    patchCommand,
     createCommand,
     signCommand,
     showCommand,

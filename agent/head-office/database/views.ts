@@ -42,6 +42,7 @@ export interface SiteView extends SiteLine {
       readonly agent: string | null;
     }[];
     readonly software?: Readonly<Record<string, string>>;
+    readonly patchedAt?: Readonly<Record<string, number>>;
     readonly backupAt?: number;
     readonly unsentSince?: number;
     readonly lost?: number;

@@ -13,7 +13,7 @@ import {
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { isWebUrl, optionalTimeWindow } from "../../core/config/setting-kind.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { hashFile } from "../../services/fleet/artifact.ts";
+import { hashFile, type Manifest } from "../../services/fleet/artifact.ts";
 import {
   type FleetDocument,
   openDocument,
@@ -33,7 +33,7 @@ import { nextVersion, readSigners } from "./signers.ts";
 
 export const ARTIFACT_KEY = artifactKeyFlag("artifact-key");
 
-export const ENTRY_FLAGS: readonly FlagSpec[] = [
+export const DESTINATION_FLAGS: readonly FlagSpec[] = [
   {
     name: "at",
     placeholder: "URL",
@@ -44,6 +44,10 @@ export const ENTRY_FLAGS: readonly FlagSpec[] = [
     placeholder: "DIR",
     doc: `put the artifact into this directory, which your web server serves (default without --at: ${UPDATES})`,
   },
+];
+
+export const ENTRY_FLAGS: readonly FlagSpec[] = [
+  ...DESTINATION_FLAGS,
   {
     name: "attempt",
     placeholder: "N",
@@ -77,8 +81,25 @@ export async function add(args: ParsedArguments): Promise<void> {
   );
 }
 
-/** Rolls out an artifact by adding it to the published document. Builds the artifact first if needed. Resolves with the exit code. */
-export async function deploy(args: ParsedArguments): Promise<number> {
+/** What `rollOutArtifact` rolls out. */
+export interface ArtifactSource {
+  /** The path of an existing artifact, or a function that builds one in `directory` and resolves with its path. */
+  readonly artifact: string | ((directory: string) => Promise<string>);
+  /** The rollout's file. By default it is named after the artifact. */
+  readonly file?: string;
+  /** Throws if the rollout must not start from this published document. */
+  readonly assertReady?: (published: FleetDocument) => void;
+}
+
+/** Rolls out the artifact that the operands name, or that they are the files of. Resolves with the exit code. */
+export function deploy(args: ParsedArguments): Promise<number> {
+  const isBuilt = args.operands.length === 1 && args.operand.endsWith(".tvt");
+  const fromFiles = (directory: string) => build(args, describeBuild(args.operands, args), directory);
+  return rollOutArtifact(args, { artifact: isBuilt ? args.operand : fromFiles });
+}
+
+/** Rolls out an artifact by adding it to the published document. Resolves with the exit code. */
+export async function rollOutArtifact(args: ParsedArguments, source: ArtifactSource): Promise<number> {
   // Check all flags first, because the build may take a long time.
   const [shares, window] = [parseShares(args), args.text("window")];
   if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
@@ -89,13 +110,14 @@ export async function deploy(args: ParsedArguments): Promise<number> {
   parseRunFlags(args, fleet);
   const { url, directory } = parseDestination(args, fleet);
 
-  const isBuilt = args.operands.length === 1 && args.operand.endsWith(".tvt");
-  const path = isBuilt ? args.operand : await build(args, directory ?? ".");
+  const isBuilt = typeof source.artifact === "string";
+  const path = isBuilt ? source.artifact : await source.artifact(directory ?? ".");
   const listed = await listAt(path, url, args);
-  const file = basename(path).replace(/\.tvt$/, ".rollout");
+  const file = source.file ?? basename(path).replace(/\.tvt$/, ".rollout");
   const prepare = async (broker: FleetBroker) => {
     const before = (await broker.documents([""])).get("") ?? (await publishFirst(broker, key));
     assertFinished(before);
+    source.assertReady?.(before);
     const settings = window !== undefined && { settings: { ...before.settings, "update-window": window } };
     const after = { ...withSoftware(before, listed), ...settings };
     const written = await writeRollout(file, { before, after, shares }, broker, args);
@@ -124,10 +146,13 @@ export async function deploy(args: ParsedArguments): Promise<number> {
   return code;
 }
 
-/** Builds and signs an artifact in `directory`, and resolves with its path. */
-async function build(args: ParsedArguments, directory: string): Promise<string> {
+/** Builds and signs an artifact of the operands in `directory`, and resolves with its path. */
+export async function build(
+  args: ParsedArguments,
+  description: Omit<Manifest, "files">,
+  directory: string,
+): Promise<string> {
   const key = ARTIFACT_KEY.read(args);
-  const description = describeBuild(args.operands, args);
   // The build number keeps this file from overwriting an earlier build of the same version, which sites may still need.
   const path = join(directory, `${description.name}_${description.version}_${description.number}.tvt`);
   await buildFromFiles(path, args.operands, description, key);

@@ -7,6 +7,7 @@ import { SETTINGS } from "../../core/config/settings.ts";
 import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { PATCHES } from "../../services/fleet/artifact.ts";
 import { connectToBroker } from "../../services/fleet/broker-stream.ts";
 import { desiredBroker } from "../../services/fleet/document/desired-state.ts";
 import { type FleetDocument, sealValue, signDocument } from "../../services/fleet/document/fleet-document.ts";
@@ -155,6 +156,7 @@ export async function writeRollout(
   await replaceFileAt(file, toText(rollout));
   const warnings = Object.keys(rollout.software)
     .filter((name) => entriesOf(before, name).length === 0)
+    .filter((name) => name !== PATCHES)
     .map(
       (name) =>
         `This is the fleet's first release of ${name}, so an undo has none to return to. It would delete a workload, and leave a package installed.`,

@@ -1,5 +1,5 @@
 import { type ParsedArguments, printResult } from "../../cli/command.ts";
-import { describeSoftware } from "../../cli/format-status.ts";
+import { describePatches, describeSoftware } from "../../cli/format-status.ts";
 import { checkCodeOf, formatProblems, withEntry } from "../../cli/troubleshooting.ts";
 import {
   atDesk,
@@ -13,6 +13,7 @@ import { printable } from "../../platform/text/text.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
+import type { BoxReport } from "../../services/fleet/site/fleet-report.ts";
 import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import type { FleetBroker, PolledSite } from "./broker/fleet-broker.ts";
 import { withBroker } from "./broker/with-broker.ts";
@@ -185,15 +186,24 @@ function formatTime(unixS: number): string {
 }
 
 function formatDetails(site: SiteStatus): readonly string[] {
-  const { backupAt, unsentSince, lost } = site.report ?? {};
+  const { patchedAt, backupAt, unsentSince, lost, boxes = [] } = site.report ?? {};
   const line = (title: string, text: string): string => `${title.toLowerCase().padEnd(10)} ${text}`;
   return [
     ...formatCells(site).map((cell, nth) => line(COLUMNS[nth] ?? "", cell)),
+    ...(patchedAt ? [line("patched", printable(formatPatches(patchedAt, boxes)))] : []),
     ...(backupAt ? [line("backup", formatTime(backupAt))] : []),
     ...(unsentSince ? [line("unsent", `since ${formatTime(unsentSince)}`)] : []),
     ...(lost ? [line("lost", printable(`${lost} messages never reached head office`))] : []),
     ...formatProblems(site.problems, ({ severity }) => line(severity, "")),
   ];
+}
+
+/** Also names the boxes that have no date, since those need attention most. */
+function formatPatches(patchedAt: Readonly<Record<string, number>>, boxes: readonly BoxReport[]): string {
+  const others = boxes
+    .filter(({ name }) => !Object.hasOwn(patchedAt, name))
+    .map(({ name, agent }) => `${name} ${agent === null ? "unreachable" : "never"}`);
+  return [describePatches(patchedAt), ...others].join(", ");
 }
 
 function formatSummary(sites: readonly SiteStatus[], newest: number | undefined): string {

@@ -18,7 +18,13 @@ import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from 
  * manifest, in that order. A reader can therefore check the signatures before it accepts any file.
  */
 
+/** The kinds of artifact that are built from files. */
 export const KINDS = ["packages", "workload", "system"] as const;
+/**
+ * The name and the kind of the one artifact without files. It tells a box to install its distribution's security updates. Its version is
+ * the time at which it was built, in a form that sorts as text.
+ */
+export const PATCHES = "patches";
 const FORMAT = 1;
 const MANIFEST_BYTES_MAX = 64 * 1024;
 /** The file with a workload's Kubernetes objects, as a JSON list that the agent reads into memory. All other files are image archives. */
@@ -50,8 +56,8 @@ const MANIFEST = object({
   /** The name of the software, such as `shop-app`. */
   name: PLAIN_TEXT,
   version: PLAIN_TEXT,
-  /** The installer's hooks install `packages` and `system` artifacts on each box. The agent applies a `workload` to Kubernetes. */
-  kind: v.picklist(KINDS),
+  /** The agent applies a `workload` to Kubernetes. The installer's hooks install all other kinds on each box. */
+  kind: v.picklist([...KINDS, PATCHES]),
   /** Determines the order of releases that have the same name. By default it is the build time, in Unix seconds. */
   number: integer(0),
   /** This release can be installed only over a release whose `number` is at least this value. */
@@ -62,7 +68,7 @@ const MANIFEST = object({
   compatible: v.array(PLAIN_TEXT),
   files: v.pipe(
     v.array(ARTIFACT_FILE),
-    v.check(({ length }) => length >= 1 && length <= FILES_MAX, `must list 1 to ${FILES_MAX} files`),
+    v.maxLength(FILES_MAX, `must list at most ${FILES_MAX} files`),
     v.check(
       (files) => new Set(files.map(({ name }) => name)).size === files.length,
       "must not list a name twice",
@@ -80,7 +86,13 @@ function parseManifest(bytes: Uint8Array): Manifest {
     throw unusable(
       `manifest format ${JSON.stringify(format)} is not supported (expected ${FORMAT}). Upgrade Trivet`,
     );
-  return parse(MANIFEST, manifest, (faults) => unusable(`in the manifest, ${faults}`));
+  const parsed = parse(MANIFEST, manifest, (faults) => unusable(`in the manifest, ${faults}`));
+  const isPatches = parsed.kind === PATCHES;
+  if (isPatches !== (parsed.name === PATCHES))
+    throw unusable(`the name ${PATCHES} is reserved for trivet update patch`);
+  if (isPatches !== (parsed.files.length === 0))
+    throw unusable(`the manifest must list ${isPatches ? "no files" : "at least one file"}`);
+  return parsed;
 }
 
 function unusable(reason: string, cause?: unknown): TrivetError {

@@ -2,6 +2,7 @@ import type { PendingSettings } from "../../core/startup/live-settings.ts";
 import type { AgentStatus } from "../../core/status/agent-status.ts";
 import type { Problem } from "../../core/status/problems.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
+import { PATCHES } from "../fleet/artifact.ts";
 import { ARCHITECTURE, checkOrder, type Installed } from "../fleet/artifact-policy.ts";
 import { parseChannel } from "../fleet/document/channel-document.ts";
 import { type DesiredState, desiredState } from "../fleet/document/desired-state.ts";
@@ -11,7 +12,7 @@ import type { BoxReport } from "../kubernetes/report.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import { planMinorUpgrade } from "./readiness.ts";
 import { releaseProblem } from "./report.ts";
-import { findFailure, SETTINGS_RELEASE, type SiteState, type Wanted } from "./site-state.ts";
+import { findFailure, type Release, SETTINGS_RELEASE, type SiteState, type Wanted } from "./site-state.ts";
 import type { Job, Staged } from "./staging.ts";
 import type { Candidate } from "./turn.ts";
 import type { WorkloadTarget } from "./workloads.ts";
@@ -55,7 +56,7 @@ export interface Plan {
   /** `needed` lists the artifacts to stage. `kept` lists the hashes of the files to keep. */
   readonly needed: readonly Wanted[];
   readonly kept: readonly string[];
-  /** The packages that are ready, in the order in which they were built. Empty while another artifact is still being downloaded. */
+  /** The packages that are ready, in the order of `rankOf`. Empty while another artifact is still being downloaded. */
   readonly candidates: readonly Candidate[];
   /** True if this box is waiting for the turn: it has no obstacle, and it has packages ready or is still downloading. */
   readonly isQueued: boolean;
@@ -78,7 +79,7 @@ export function planUpdates(situation: Situation): Plan {
     ...packages,
     ...Object.fromEntries(good.map((release) => [release.name, release])),
   };
-  const lacking = wanted.filter(({ name, sha256 }) => installed[name]?.sha256 !== sha256);
+  const lacking = wanted.filter((each) => !isSatisfied(each, installed));
   const progress = new Map(lacking.map((each) => [each.name, assess(each, installed, situation)]));
   const staged = [...progress.values()].flatMap((each) => each.staged ?? []);
   const ready = staged.filter(({ manifest }) => manifest.kind !== "workload");
@@ -86,7 +87,7 @@ export function planUpdates(situation: Situation): Plan {
   const fresh = staged.flatMap(({ manifest }) => (manifest.kind === "workload" ? [manifest.name] : []));
   const names = new Set([...fresh, ...Object.keys(state.workloads)]);
   const workloads = [...(site ? names : [])].map((name) => targetOf(name, situation, progress.get(name)));
-  ready.sort((one, other) => one.release.number - other.release.number);
+  ready.sort((one, other) => rankOf(one.release) - rankOf(other.release));
   // Drop the progress of the release that this box is installing, because `listUpdateProblems` already reports that installation.
   if (state.turn?.nodeId === node.id && obstacle === null) progress.delete(state.turn.release.name);
   const problems = [...progress.values()].map(({ problem }) => problem);
@@ -148,6 +149,20 @@ export function planRestart({ state, node, pending, attempt, obstacle }: Restart
     isQueued: obstacle === null,
     problems: hasTurn ? [] : [releaseProblem("an-update-is-pending", { release, node: node.name, why })],
   };
+}
+
+/** Patches cannot be removed, and a box that installed an earlier entry again, as after an undo, would only get newer and untried ones. */
+function isSatisfied({ name, sha256, version }: Wanted, installed: Installed): boolean {
+  const present = installed[name];
+  if (present === undefined) return false;
+  return (
+    present.sha256 === sha256 || (name === PATCHES && version !== undefined && version < present.version)
+  );
+}
+
+/** Releases are installed in the order in which they were built. Patches go last, since they may wait for a mirror for ever. */
+function rankOf({ name, number }: Release): number {
+  return name === PATCHES ? Number.MAX_SAFE_INTEGER : number;
 }
 
 function assess(wanted: Wanted, installed: Installed, situation: Situation): Progress {

@@ -1,5 +1,6 @@
 import { type Problem, worstFirst } from "../../core/status/problems.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
+import { PATCHES } from "../fleet/artifact.ts";
 import type { Installed } from "../fleet/artifact-policy.ts";
 import { type ChangeProblemId, changeProblem, isWait } from "../fleet/site/change-problems.ts";
 import type { SoftwareReport } from "../fleet/site/fleet-report.ts";
@@ -8,6 +9,8 @@ import { type Failure, SETTINGS_RELEASE, type SiteState } from "./site-state.ts"
 
 /** A box's update status, which it announces in its presence. */
 export interface NodeUpdates {
+  /** The box's name. */
+  readonly node: string;
   readonly installed: readonly (Pick<Installed[string], "version" | "number"> & { readonly name: string })[];
   readonly files: readonly CachedFile[];
   /** The hashes of the workload artifacts whose images this box has imported. */
@@ -18,6 +21,7 @@ export interface NodeUpdates {
 }
 
 export const NO_UPDATES: NodeUpdates = {
+  node: "",
   installed: [],
   files: [],
   imported: [],
@@ -46,7 +50,11 @@ export function buildUpdateReport(nodes: readonly NodeUpdates[], { turn }: SiteS
   const versionsOf = (name: string): string =>
     [...new Set(releasesOf(name).map(({ version }) => version))].join(", ");
   const software = Object.fromEntries(installed.map(({ name }) => [name, versionsOf(name)]).sort());
-  return { turn: turn?.node ?? null, software };
+  const dates = nodes.flatMap(({ node, installed: own }) =>
+    own.filter(({ name }) => name === PATCHES).map(({ number }) => [node, number]),
+  );
+  const patchedAt = dates.length > 0 && { patchedAt: Object.fromEntries(dates.sort()) };
+  return { turn: turn?.node ?? null, software, ...patchedAt };
 }
 
 /**

@@ -1,4 +1,4 @@
-import type { Manifest } from "../fleet/artifact.ts";
+import { type Manifest, PATCHES } from "../fleet/artifact.ts";
 import { asRemoved, type Installed, type InstalledRelease, releaseAfter } from "../fleet/artifact-policy.ts";
 
 /**
@@ -7,7 +7,8 @@ import { asRemoved, type Installed, type InstalledRelease, releaseAfter } from "
  *
  * - On success: download-enter, download, download-leave, check, install-enter, install, install-leave, [reboot-enter, reboot], verify,
  *   commit, commit-leave, cleanup, end.
- * - After a failure: rollback, [rollback-reboot, reboot-back], failure, cleanup, end. A failure before `install` skips the rollback.
+ * - After a failure: rollback, [rollback-reboot, reboot-back], failure, cleanup, end. A failure before `install` skips the rollback, and
+ *   so does any failure of patches.
  */
 export interface Transaction extends InstallRequest {
   readonly manifest: Manifest;
@@ -45,7 +46,7 @@ interface Failure {
   /**
    * - `postponed`: nothing was changed, and the agent should ask again later.
    * - `rejected`: a check hook declined the artifact.
-   * - `not rolled back`: there is no rollback hook.
+   * - `not rolled back`: the artifact is of the kind `patches`, or there is no rollback hook.
    * - `broken`: the rollback failed.
    */
   readonly result: "postponed" | "rejected" | "aborted" | "rolled back" | "not rolled back" | "broken";
@@ -209,6 +210,7 @@ function fail(
     case "abort":
       return goTo(failed(ifUnchanged), "failure");
     case "roll back":
+      if (transaction.manifest.kind === PATCHES) return goTo(failed("not rolled back"), "failure");
       // If the box never booted into the new version, the rollback needs no reboot.
       return goTo({ ...failed("rolled back"), needsReboot: needsReboot && boots > 0 }, "rollback");
     case "go on":

@@ -3,6 +3,7 @@ import { Backoff } from "../../platform/async/retry.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { randomHex } from "../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { PATCHES } from "../fleet/artifact.ts";
 import type { Installed } from "../fleet/artifact-policy.ts";
 import {
   findFailure,
@@ -62,8 +63,8 @@ export interface TurnOptions extends Pick<Context, "clock" | "random" | "logger"
   readonly isMember: (nodeId: string) => Promise<boolean>;
 }
 
-/** The backoff range for retrying a postponed installation. */
-const POSTPONE_MS = { min: 60_000, max: 1_800_000 };
+/** The backoff range for retrying a postponed installation. Each attempt at patches drains the box, which may never reach a mirror. */
+const POSTPONE_MS = { min: 60_000, max: 1_800_000, patchesMax: 86_400_000 };
 
 type Outcome =
   | { readonly kind: "done" | "cancelled" }
@@ -76,16 +77,21 @@ export class Turns {
   installed: Installed = {};
   readonly #options: TurnOptions;
   readonly #backoff: Backoff;
-  #postponed = { why: "", untilMs: Number.NEGATIVE_INFINITY };
+  /** `patches` is the hash of the postponed release if that is of this kind. Their long wait must not hold back any other release. */
+  #postponed: { why: string; untilMs: number; patches: string | null } | null = null;
 
   constructor(options: TurnOptions) {
     this.#options = options;
-    this.#backoff = new Backoff(POSTPONE_MS.min, POSTPONE_MS.max, options.random);
+    this.#backoff = new Backoff(POSTPONE_MS.min, POSTPONE_MS.patchesMax, options.random);
   }
 
   /** Why the last attempt was postponed. Null once the next attempt is due. */
   get postponement(): string | null {
-    return this.#options.clock.nowMs() < this.#postponed.untilMs ? this.#postponed.why : null;
+    const { clock, candidates } = this.#options;
+    if (this.#postponed === null) return null;
+    const { why, untilMs, patches } = this.#postponed;
+    const isOvertaken = patches !== null && candidates().some(({ release }) => release.sha256 !== patches);
+    return clock.nowMs() < untilMs && !isOvertaken ? why : null;
   }
 
   /** Updates `installed`, and resolves with the installer's latest transaction. Passes on the installer's errors. */
@@ -154,15 +160,17 @@ export class Turns {
   async #giveBack({ state, revision }: Stored, { release, node }: Turn, outcome: Outcome): Promise<void> {
     const { objects, logger } = this.#options;
     if (outcome.kind !== "postponed") this.#backoff.reset();
-    else if (this.postponement === null) this.#postpone(outcome.why);
+    else if (this.postponement === null) this.#postpone(outcome.why, release);
     const next = outcome.kind === "failed" ? withFailure(state, { release, node, why: outcome.why }) : state;
     await writeState(objects, { ...next, turn: null }, revision);
     const fields = { box: node, name: release.name, version: release.version, ...outcome };
     logger.log(outcome.kind === "failed" ? "warn" : "info", "The update turn has ended.", fields);
   }
 
-  #postpone(why: string): void {
-    this.#postponed = { why, untilMs: this.#options.clock.nowMs() + this.#backoff.nextMs() };
+  #postpone(why: string, release?: Release): void {
+    const patches = release?.name === PATCHES ? release.sha256 : null;
+    const waitMs = this.#backoff.nextMs(patches === null ? POSTPONE_MS.max : POSTPONE_MS.patchesMax);
+    this.#postponed = { why, untilMs: this.#options.clock.nowMs() + waitMs, patches };
   }
 }
 

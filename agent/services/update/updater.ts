@@ -211,6 +211,7 @@ export class Updater {
     const problems = worstFirst([...plan.problems, ...restart.problems, ...this.#otherProblems(goal)]);
     const digest = this.#fleet && { digest: this.#fleet.etag };
     this.presence = {
+      node: status.node.name,
       installed: listPresent(plan.installed),
       files: this.#cache.files,
       imported: this.#workloads?.imported ?? [],

@@ -102,6 +102,12 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
     "The installed version of each artifact, by the artifact's name. While the boxes differ, a value lists all their versions, as in `0.3, 0.4`.",
     text(),
   ),
+  patchedAt: optional(
+    map(
+      "The [patch date](../patches.md#see-what-is-patched) of each reachable box that has one, by the box's name, in seconds since 1970. Absent if there is none.",
+      integer(""),
+    ),
+  ),
   failed: integer(
     "The number of failed changes and unhealthy apps, for monitoring tools that handle only numbers.",
   ),

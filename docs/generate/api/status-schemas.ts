@@ -223,6 +223,7 @@ const UPDATE = named(
   object<UpdateReport>("The site's software updates.", {
     turn: nullable(text("The name of the box whose turn it is to update, or null.")),
     software: REPORT_FIELDS.software,
+    patchedAt: REPORT_FIELDS.patchedAt,
     hasInstaller: optional(boolean("True if the installer has responded to this agent's last request.")),
   }),
 );

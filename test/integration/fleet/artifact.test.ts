@@ -107,6 +107,10 @@ t.test("trivet artifact builds, signs again, and verifies", async (t) => {
     await run("update", "create", artifact, file, "--name", "a b", "--version", "3"),
     /in the manifest, `name` must be 1 to 100 letters/,
   );
+  t.match(
+    await run("update", "create", artifact, file, "--name", "patches", "--version", "3"),
+    /the name patches is reserved/,
+  );
   const rsa = join(directory, "rsa.pem");
   const { publicKey: wrong } = generateKeyPairSync("rsa", { modulusLength: 2048 });
   await writeFile(rsa, wrong.export({ type: "spki", format: "pem" }));

@@ -366,6 +366,27 @@ t.test("trivet rollout run", async (t) => {
       );
     });
 
+  void t.test("starts no patches after failed ones, until a person passes --retry", async (t) => {
+    let isBroken = true;
+    const { run, documents } = await start(t, 2, (site, fleet) => {
+      const { software } = desiredState({ fleet, site: null }, { fleet: fleet.fleet, site, node: null });
+      const patches = software.get("patches")?.version;
+      if (patches === undefined) return {};
+      const problems = [changeProblem("a-change-has-failed", "software/patches", "not rolled back")];
+      return isBroken ? { state: "failed", problems } : { software: { patches } };
+    });
+    const patch = (...flags: readonly string[]) =>
+      run("update", "patch", "--at", "https://files.example/", ...PILOT, "--soak", "0s", ...flags);
+    t.match(await patch(), { code: 1, stderr: /1 failed \(0001\).*It cannot remove them/s });
+    isBroken = false;
+    t.match(await patch(), { code: 1, stderr: /has failed or was undone.*--retry/s });
+    t.equal(documents.length, 2, "only the pilots' step and the undo were published");
+    t.match(await patch("--retry"), { code: 0, stdout: "All sites are updated." });
+    t.match(await patch(), { code: 0, stdout: "All sites are updated." });
+    await run("rollout", "undo", "patches.rollout");
+    t.match(await patch(), { code: 1, stderr: /has failed or was undone/ });
+  });
+
   void t.test("continues from the sites' version after the broker has lost the document", async (t) => {
     let isPilotUp = false;
     const fleet = await start(t, 2, (site) => (site === "0001" && !isPilotUp ? null : {}));

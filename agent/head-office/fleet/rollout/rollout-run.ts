@@ -8,6 +8,7 @@ import { describeTime } from "../../../core/placement/plan/explain.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import { PATCHES } from "../../../services/fleet/artifact.ts";
 import { ruleMatches } from "../../../services/fleet/document/desired-state.ts";
 import { formatVersion } from "../../../services/fleet/document/format-version.ts";
 import type { FleetBroker, PolledSite } from "../broker/fleet-broker.ts";
@@ -119,6 +120,8 @@ class RolloutRun {
     if (!current) throw new TrivetError("conflict", "Nothing to undo: this rollout has not started.");
     if (current !== rollout.undo) await broker.publish("", bytesOf(rollout.undo));
     log(`undo: version ${formatVersion(rollout.undo.version)}`);
+    if (Object.hasOwn(rollout.software, PATCHES))
+      log("The undo keeps the patches from further boxes. It cannot remove them from a box that has them.");
     const sent = sentDocument("fleet", rollout.undo.version, bytesOf(rollout.undo));
     const endMs = performance.now() + Math.min(deadlineMs, UNDO_WAIT_MS);
     for (let isFirst = true; ; isFirst = false) {

@@ -81,9 +81,14 @@ export interface SiteHealth extends Pick<FleetReport, "boxes"> {
 export interface SoftwareReport {
   /** The installed version of each piece of software, by name: for example `0.4`, or `0.3, 0.4` while the boxes have different versions. */
   readonly software: Readonly<Record<string, string>>;
+  /**
+   * By the name of each reachable box that has been patched: when the last patch rollout that it has passed began, in Unix seconds by head
+   * office's clock. The box has the security updates that were published until then. Left out if there is no such box.
+   */
+  readonly patchedAt?: Readonly<Record<string, number>>;
 }
 
-export interface FleetReport extends DataStatus {
+export interface FleetReport extends DataStatus, SoftwareReport {
   readonly site: string;
   /** Unix time in seconds, by the site's clock. */
   readonly at: number;
@@ -113,7 +118,6 @@ export interface FleetReport extends DataStatus {
   readonly voters: number;
   readonly tolerates: number;
   readonly agent: string;
-  readonly software: SoftwareReport["software"];
   /** The number of failed changes and unhealthy apps, for monitoring tools that handle only numbers. */
   readonly failed: number;
 }
@@ -126,9 +130,9 @@ export function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
 
 /** Returns null if `found` is not a valid report. A site can sign anything, so a signed report must still be validated. */
 export function parseReport(found: JsonObject): FleetReport | null {
-  const { seen, problems: reported, trusts, software, boxes, ...rest } = found;
+  const { seen, problems: reported, trusts, software, patchedAt = {}, boxes, ...rest } = found;
   const problems = parseProblems(reported);
-  const isValid = typeof rest["state"] === "string" && [rest, seen, software].every(isFlat);
+  const isValid = typeof rest["state"] === "string" && [rest, seen, software, patchedAt].every(isFlat);
   if (!isValid || problems === null) return null;
   return {
     ...(found as unknown as FleetReport),
@@ -246,6 +250,7 @@ export function buildReport(input: {
     tolerates,
     agent,
     software: updates?.software ?? {},
+    ...(updates?.patchedAt && { patchedAt: updates.patchedAt }),
     failed,
     ...highest(all, "backupAt"),
     ...highest(all, "unsentSince"),
