@@ -2827,6 +2827,7 @@ components:
         - a-table-is-not-captured
         - the-stream-is-filling-up
         - devices-reach-a-limit
+        - a-device-uses-a-forbidden-topic
         - a-document-is-refused
         - a-document-is-partly-ignored
         - a-signing-key-is-revoked

@@ -286,6 +286,10 @@ export const PROBLEM_KINDS = {
     severity: "warning",
     remedy: "Look for a device that misbehaves, before you raise the limit.",
   },
+  "a-device-uses-a-forbidden-topic": {
+    severity: "notice",
+    remedy: "If you need these messages, give the device a writer token whose topics include that one.",
+  },
 
   // Documents and updates
   "a-document-is-refused": {

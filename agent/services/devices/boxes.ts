@@ -62,7 +62,7 @@ export interface BoxesOptions extends Pick<Context, "scope" | "clock"> {
   readonly bus: Pick<Bus, "peers" | "send" | "onDatagram" | "onPeer">;
   readonly nodeId: string;
   readonly clusterId: () => string | null;
-  readonly own: Omit<BrokerPresence, "problems">;
+  readonly own: Pick<BrokerPresence, "id" | "startedMs">;
   readonly onNews: (from: string, news: News) => void;
   /** Called when a broker has come or gone. `hasCome` is also true if this box was cut off, and has found a box again. */
   readonly onChanged: (hasCome: boolean) => void;

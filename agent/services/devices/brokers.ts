@@ -13,9 +13,16 @@ export interface BrokerPresence {
   readonly startedMs: number;
   /** See `Quotas.problems`. */
   readonly problems: readonly string[];
+  /** See `ForbiddenTopics.problems`. */
+  readonly forbidden: readonly string[];
 }
 
-const PRESENCE = object<BrokerPresence>({ id: text, startedMs: uint, problems: lenientList(text) });
+const PRESENCE = object<BrokerPresence>({
+  id: text,
+  startedMs: uint,
+  problems: lenientList(text),
+  forbidden: lenientList(text),
+});
 
 /** Returns the brokers that run on the cluster's other boxes, by node id. */
 export function findBrokers(

@@ -2,6 +2,7 @@ import { randomUUID } from "node:crypto";
 import { matchesTopic } from "../../core/datastore/topic-filter.ts";
 import type { NewMessage, Will, WillHolder } from "../../core/store/data/stream.ts";
 import { BYTES_PER_PACKET, type Connection } from "./connection.ts";
+import type { ForbiddenTopics } from "./forbidden-topics.ts";
 import { covers, type Grant } from "./logins.ts";
 import type { Packet, Publication } from "./packets.ts";
 import { DETAILS, demand, isWithinLimits, REASON, sharedFilterOf } from "./protocol.ts";
@@ -23,6 +24,7 @@ const SUBSCRIBE_COST = 10;
 
 export interface ClientContext extends SessionContext, SubscriberContext {
   readonly shared: SharedSubscriptions;
+  readonly forbidden: ForbiddenTopics;
   /** Returns the topic filters that select which messages are sent to head office. */
   readonly sentTopics: () => readonly string[];
 }
@@ -149,8 +151,9 @@ export class Client {
     const expiryS = Math.min(connection.version === 5 ? wantedS : isClean ? 0 : Infinity, EXPIRY_S_MAX);
     const delayS = Math.min(packet.will?.properties.willDelayS ?? 0, expiryS);
     const will =
-      packet.will &&
-      this.#checkWill(packet.will, { grant, clientId }, Math.max(keepAliveS || GRACE_S, delayS));
+      packet.will && this.#permits({ grant, clientId }, packet.will)
+        ? this.#checkWill(packet.will, Math.max(keepAliveS || GRACE_S, delayS))
+        : null;
     admit(grant, name);
     this.grant = grant;
     this.willDelayMs = will && 1_000 * delayS;
@@ -190,10 +193,16 @@ export class Client {
     connection.accept(keepAliveS, (stage) => this.#context.quotas.turns(grant.account, stage));
   }
 
-  #checkWill(will: Publication, client: Pick<Accepted, "grant" | "clientId">, graceS: number): Will {
+  /** Returns false, and reports the topic, if the client may not publish there. */
+  #permits(client: Pick<Accepted, "grant" | "clientId">, publication: Publication): boolean {
+    const isAllowed = mayPublish(client, publication);
+    if (!isAllowed) this.#context.forbidden.report(client.grant.account, publication.topic);
+    return isAllowed;
+  }
+
+  #checkWill(will: Publication, graceS: number): Will {
     // Copy the payload. It is a view into a chunk from the socket, and would keep that whole chunk in memory.
     const message = this.#toMessage({ ...will, payload: Buffer.from(will.payload) }, false);
-    demand(mayPublish(client, will), "notAuthorized", `This client may not publish on ${will.topic}.`);
     demand(
       message.payload.length + message.details.length <= WILL_BYTES_MAX,
       "quotaExceeded",
@@ -223,11 +232,9 @@ export class Client {
     const message = this.#toMessage(packet, isTransient);
     const acknowledge = (reasonCode: number) => (): void =>
       void this.connection.send({ cmd: qos === 1 ? "puback" : "pubrec", messageId: id, reasonCode });
-    // Only MQTT 5 can reject a message, and only at QoS 1 or 2. Otherwise disconnect rather than falsely acknowledge it [MQTT-3.3.5-2].
-    const mayReject = qos > 0 && this.connection.version === 5;
-    if (!mayPublish(accepted, packet)) {
-      demand(mayReject, "notAuthorized", `This client may not publish on ${topic}.`);
-      session.write({ onStored: acknowledge(REASON.notAuthorized) });
+    if (!this.#permits(accepted, packet)) {
+      // MQTT 3.1.1 has no reason codes, so its client gets an ordinary acknowledgement [MQTT-3.3.5-2], as it does from Mosquitto.
+      if (qos > 0) session.write({ onStored: acknowledge(REASON.notAuthorized) });
     } else if (qos === 0) {
       const broadcast = (): void => this.#context.boxes.broadcast({ kind: "message", ...message });
       // A retained message reaches its subscribers through the stream. If it cannot be stored, they still get it, like any other.
@@ -255,7 +262,8 @@ export class Client {
         message: isRepeated ? undefined : message,
         hasState: qos === 2,
         onStored: acknowledge(REASON.success),
-        otherwise: mayReject ? reject : undefined,
+        // Only MQTT 5 can reject a message. An older client is disconnected instead, so that it sends the message again.
+        otherwise: this.connection.version === 5 ? reject : undefined,
       });
     }
   }

@@ -18,6 +18,7 @@ import { Client, type ClientContext } from "./client.ts";
 import { Connection } from "./connection.ts";
 import { FanOut } from "./fan-out.ts";
 import { FIGURES_MS, listFigures, Traffic } from "./figures.ts";
+import { ForbiddenTopics } from "./forbidden-topics.ts";
 import { type Arrival, listenForDevices } from "./listener.ts";
 import { type Grant, Logins } from "./logins.ts";
 import { type Message, MqttError, noticeOf, takenOver } from "./protocol.ts";
@@ -62,6 +63,7 @@ export class DeviceBroker implements Service {
   readonly #owners = new Map<string, Client>();
   readonly #traffic = new Traffic();
   readonly #quotas: Quotas;
+  readonly #forbidden: ForbiddenTopics;
   readonly #logins: Logins;
   readonly #warnings: RateLimiter;
   readonly #startedMs: number;
@@ -89,6 +91,7 @@ export class DeviceBroker implements Service {
     const { scope, access, clock } = options;
     this.#options = { ...options, scope: scope.child() };
     this.#quotas = new Quotas(options);
+    this.#forbidden = new ForbiddenTopics(options);
     this.#logins = new Logins(access);
     this.#warnings = new RateLimiter(clock, { burst: 10, intervalMs: 60_000 });
     this.#startedMs = clock.nowMs();
@@ -106,17 +109,26 @@ export class DeviceBroker implements Service {
 
   /** Null once the agent is stopping, so that the other boxes need not wait for its end. */
   presence(): BrokerPresence | null {
-    return this.#url === "" ? null : { ...this.#parts.own, problems: this.#quotas.problems };
+    return this.#url === "" ? null : this.#announced;
+  }
+
+  get #announced(): BrokerPresence {
+    return { ...this.#parts.own, problems: this.#quotas.problems, forbidden: this.#forbidden.problems };
   }
 
   status(): DevicesReport {
     return { url: this.#url, clients: this.#quotas.total("connections") };
   }
 
-  /** Reports the limits that were reached lately, on any box. */
+  /** Reports the limits that were reached lately and the forbidden topics that were tried, on any box. */
   problems(): readonly Problem[] {
-    const all = [this.#quotas, ...this.#parts.boxes.others.values()].flatMap(({ problems }) => problems);
-    return all.sort().map((text) => createProblem("devices-reach-a-limit", "devices", text));
+    const brokers = [this.#announced, ...this.#parts.boxes.others.values()];
+    const all = (field: "problems" | "forbidden") =>
+      [...new Set(brokers.flatMap((each) => each[field]))].sort();
+    return [
+      ...all("problems").map((text) => createProblem("devices-reach-a-limit", "devices", text)),
+      ...all("forbidden").map((text) => createProblem("a-device-uses-a-forbidden-topic", "devices", text)),
+    ];
   }
 
   metrics(text: MetricsText): void {
@@ -146,7 +158,7 @@ export class DeviceBroker implements Service {
       if (hasCome) for (const client of this.#clients) if (client.willDelayMs !== null) client.save();
     };
     const context = {
-      ...{ scope, stream, clock, nodeId, sentTopics, quotas: this.#quotas },
+      ...{ scope, stream, clock, nodeId, sentTopics, quotas: this.#quotas, forbidden: this.#forbidden },
       writes: new WriteQueue(scope, stream),
       fanOut: new FanOut({ ...this.#options, scope }),
       boxes: new Boxes({ ...this.#options, scope, own, onChanged, onNews: this.#onNews.bind(this) }),

@@ -22,7 +22,7 @@ const DESCRIPTIONS: Readonly<Record<Limit, readonly [what: string, remedy: strin
 };
 
 /** A limit counts as a problem until it has not been reached for this long. */
-const SHOWN_MS = 300_000;
+export const SHOWN_MS = 300_000;
 /** The problems are part of this node's presence, which must stay small. */
 const PROBLEMS_MAX = 8;
 /** An account with a share of 100 % may have this many large packets in each `Stage`. */

@@ -235,7 +235,6 @@ t.test("the MQTT listener of one box", async (t) => {
     future.socket.write(Buffer.from("100d00044d51545406020000000178", "hex"));
     t.match(await future.next(), { cmd: "connack", returnCode: 1 });
     t.match(await publisher.publish("$rows/sale", "{}"), { cmd: "puback", reasonCode: 0x87 });
-    t.equal(await (await enter()).publish("$rows/sale", "{}"), null, "MQTT 3.1.1 gets no acknowledgement");
   });
 
   await t.test("row changes reach subscribers, and messages reach GET /stream", async (t) => {

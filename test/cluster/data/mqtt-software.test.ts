@@ -6,7 +6,7 @@ import { promisify } from "node:util";
 import { generate, type Packet } from "mqtt-packet";
 import { t } from "tap";
 import { connectDevice } from "../../harness/clients/mqtt-site.ts";
-import { publishOf } from "../../harness/clients/raw-client.ts";
+import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
@@ -113,6 +113,35 @@ t.test("ordinary device software", async (t) => {
       }
     },
   );
+
+  await t.test("a plug that publishes outside its topics stays connected, and obeys", async (t) => {
+    const token = await createToken("tasmota", "--role", "writer", "--topics", "cmnd/#,stat/#");
+    const [[plug], screen] = await Promise.all([
+      RawClient.connect({ port }, { username: "any", password: Buffer.from(token) }),
+      connectDevice(t, port),
+    ]);
+    await screen.subscribeAsync(["tasmota/#", "tele/#", "stat/#"], { qos: 1 });
+    await plug.subscribe("cmnd/plug/#");
+    const discovery = "tasmota/discovery/A4CF12/config";
+    plug.send(publishOf(discovery, "{}", { qos: 0, retain: true }));
+    t.match(await plug.publish("tasmota/other", "{}"), { cmd: "puback" });
+    t.match(await plug.publish("tasmota/other", "{}", { qos: 2 }), { cmd: "pubrec" });
+    t.match(await plug.request({ cmd: "pubrel", messageId: 1 }), { cmd: "pubcomp" });
+    await screen.publishAsync("cmnd/plug/POWER", "ON", { qos: 1 });
+    t.strictSame(await plug.receive(), ["cmnd/plug/POWER=ON"]);
+
+    const will = { topic: "tele/plug/LWT", payload: Buffer.from("Offline") };
+    const login = { clientId: "plug", username: "any", password: Buffer.from(token), will };
+    t.match((await RawClient.connect({ port }, login))[1], { returnCode: 0 }, "a forbidden will is ignored");
+    const [successor] = await RawClient.connect({ port }, login);
+    await successor.publish("stat/plug/POWER", "ON");
+    await until("the plug's state", DEADLINE_MS, async () => screen.inbox[0] ?? null);
+    t.strictSame(screen.inbox, ["stat/plug/POWER=ON"], "no forbidden message is delivered");
+    t.match(await runTrivet(["status", "--check", "--api", agent.url]), {
+      code: 0,
+      stdout: `notice   An MQTT client of the token tasmota may not publish on ${discovery}, so`,
+    });
+  });
 
   await t.test("expired retained messages give their space back", async (t) => {
     const device = await connectDevice(t, port);
