@@ -1,11 +1,9 @@
-import { generateKeyPairSync } from "node:crypto";
 import { readFile } from "node:fs/promises";
-import { hostname, networkInterfaces } from "node:os";
 import { join } from "node:path";
 import { Observer } from "../core/api/observer.ts";
 import { type ApiServer, startApiServer } from "../core/api/start-api-server.ts";
 import { isLoopbackHost } from "../core/config/setting-kind.ts";
-import type { KubernetesMode, Settings } from "../core/config/settings.ts";
+import type { KubernetesMode } from "../core/config/settings.ts";
 import { ClusterNodes } from "../core/membership/controller/cluster-nodes.ts";
 import { reserveBytes } from "../core/replica/disk-state.ts";
 import { AccessTokens } from "../core/security/access-tokens.ts";
@@ -16,8 +14,6 @@ import { findDiskFaults } from "../core/status/disk-faults.ts";
 import { Journal } from "../core/status/journal.ts";
 import { findLags, handleLagRequests, nodeSummaries } from "../core/status/node-summaries.ts";
 import type { Service } from "../core/status/service.ts";
-import type { NodeCertificate } from "../core/tls/node-certificate.ts";
-import type { CertificatePair } from "../core/tls/sign-certificate.ts";
 import { type Context, childContext } from "../platform/async/context.ts";
 import { sizeOnDisk } from "../platform/files/directory.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
@@ -33,6 +29,7 @@ import { FleetService } from "./fleet/site/fleet-service.ts";
 import { ETCD_SOCKET, findKubernetesMode } from "./kubernetes/installation.ts";
 import type { KubernetesBox } from "./kubernetes/node/kubernetes-box.ts";
 import { Maintenance } from "./maintenance.ts";
+import { apiCertificate, deviceCertificates } from "./server-certificates.ts";
 import { UpdateService } from "./update/update-service.ts";
 
 /**
@@ -303,7 +300,7 @@ async function serveDevices(context: Context, node: Node, fleet: FleetService): 
     bus,
     stream: node.cluster.datastore.stream,
     listen: settings.deviceMqtt,
-    certificate: apiCertificate(settings, certificate),
+    certificates: deviceCertificates(settings, certificate),
     sentTopics: () => fleet.sentTopics,
   });
 }
@@ -446,36 +443,4 @@ function observeNode({ scope, clock }: Context, node: Node): Observer {
 async function sizesIn(dataPath: string): Promise<Readonly<Record<string, number>>> {
   const sizes = FILES.map(async (file) => [file, await sizeOnDisk(join(dataPath, file)).catch(() => 0)]);
   return Object.fromEntries(await Promise.all(sizes));
-}
-
-/**
- * Returns a function that resolves with the API's current certificate. It comes from the files named in the settings, or is issued by the
- * cluster's CA for this machine's names and addresses.
- */
-function apiCertificate(
-  { httpsCert, httpsKey, name, siteAddress }: Settings,
-  node: NodeCertificate,
-): () => Promise<CertificatePair> {
-  if (httpsCert !== null && httpsKey !== null)
-    return async () => ({
-      cert: await readFile(httpsCert, "latin1"),
-      key: await readFile(httpsKey, "latin1"),
-    });
-  // Use a separate key, because browsers do not support the node's Ed25519 key.
-  const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
-  const key = privateKey.export({ type: "pkcs8", format: "pem" }).toString();
-  let [cert, certified] = ["", ""];
-  return async () => {
-    const host = hostname();
-    const addresses = [
-      siteAddress ?? [],
-      Object.values(networkInterfaces()).flatMap((each) => each ?? []),
-    ].flat();
-    const names = [name, host, `${host}.local`, "localhost", ...addresses.map(({ address }) => address)];
-    // Reissue the certificate when the names change. Also do so when the node's own certificate changes, since the CA may be new too.
-    const wanted = [node.credentials.cert, ...names].join();
-    if (wanted !== certified) cert = node.certify(publicKey, [...new Set(names)]);
-    certified = wanted;
-    return { cert, key };
-  };
 }

@@ -5,7 +5,8 @@ import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import { Authority } from "./authority.ts";
+import { Authority, derivePrivateKey } from "./authority.ts";
+import { deriveRsaKey } from "./derive-rsa-key.ts";
 import type { Validity } from "./sign-certificate.ts";
 
 /** Certificates are backdated by this much, in case a verifier's clock is behind. */
@@ -17,6 +18,15 @@ const CHECK_MS = 60_000;
 interface AuthorityRing {
   readonly keys: readonly { readonly number: number; readonly secret: Uint8Array }[];
   readonly inUse: number;
+}
+
+/** One cluster key, and what is derived from it. */
+interface KeyAuthority {
+  readonly number: number;
+  readonly secret: Uint8Array;
+  readonly authority: Authority;
+  /** Set on first use, because the RSA key is slow to derive. */
+  deviceKeys?: Promise<readonly KeyObject[]>;
 }
 
 export interface NodeCertificateOptions {
@@ -37,7 +47,7 @@ export class NodeCertificate {
   readonly #options: NodeCertificateOptions;
   readonly #nextCheck: Timeout;
   readonly #listeners = new Set<() => void>();
-  #authorities: readonly { readonly number: number; readonly authority: Authority }[] = [];
+  #authorities: readonly KeyAuthority[] = [];
   #clientAuthorities: readonly Authority[] = [];
   /** The number of the key that signs. */
   #inUse = 0;
@@ -88,6 +98,7 @@ export class NodeCertificate {
     const { cluster } = this.#options;
     this.#authorities = keys.map(({ number, secret }) => ({
       number,
+      secret,
       authority: new Authority(secret, cluster),
     }));
     this.#clientAuthorities = keys.map(({ secret }) => new Authority(secret, cluster, "client authority"));
@@ -97,11 +108,24 @@ export class NodeCertificate {
 
   /** Issues a server certificate with the same validity as the node's. See `Authority.issueFor`. */
   certify(publicKey: KeyObject, names: readonly string[]): string {
-    return this.#signer.issueFor(publicKey, names, this.#valid);
+    return this.#signer.authority.issueFor(publicKey, names, this.#valid);
   }
 
-  get #signer(): Authority {
-    const signer = this.#authorities.find(({ number }) => number === this.#inUse)?.authority;
+  /**
+   * Resolves with the private keys of the devices' listener: one for ECDSA and one for RSA. They are derived from the active cluster key, so
+   * that a device can pin them. All boxes have the same ones, even without a quorum, and a stolen box does not have the next ones.
+   */
+  deviceKeys(): Promise<readonly KeyObject[]> {
+    const [signer, { cluster }] = [this.#signer, this.#options];
+    signer.deviceKeys ??= Promise.all([
+      derivePrivateKey(signer.secret, ["devices ecdsa", cluster]),
+      deriveRsaKey(signer.secret, ["devices rsa", cluster]),
+    ]);
+    return signer.deviceKeys;
+  }
+
+  get #signer(): KeyAuthority {
+    const signer = this.#authorities.find(({ number }) => number === this.#inUse);
     invariant(signer !== undefined, "there is no cluster key to sign a certificate with");
     return signer;
   }
@@ -115,7 +139,7 @@ export class NodeCertificate {
     this.#issuedMs = scope.clock.wallMs();
     this.#credentials = {
       key: privateKey.export({ type: "pkcs8", format: "pem" }),
-      cert: this.#signer.issue(privateKey, this.#valid),
+      cert: this.#signer.authority.issue(privateKey, this.#valid),
       ca: this.#authorities.map(({ authority }) => authority.certificate),
     };
     for (const listener of this.#listeners) listener();

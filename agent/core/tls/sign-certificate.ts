@@ -129,8 +129,9 @@ const AUTHORITY_KEY = objectIdentifier("2.5.29.35");
 const EXTENDED_KEY_USAGE = objectIdentifier("2.5.29.37");
 const SERVER_AUTHENTICATION = objectIdentifier("1.3.6.1.5.5.7.3.1");
 const CLIENT_AUTHENTICATION = objectIdentifier("1.3.6.1.5.5.7.3.2");
-/** Bits of KeyUsage, from the left: digitalSignature is the first, keyCertSign the sixth. */
+/** Bits of KeyUsage, from the left: digitalSignature is the first, keyEncipherment the third, keyCertSign the sixth. */
 const DIGITAL_SIGNATURE = bitString(Buffer.from([0b1000_0000]), 7);
+const SIGN_AND_ENCIPHER = bitString(Buffer.from([0b1010_0000]), 5);
 const SIGN_CERTIFICATES = bitString(Buffer.from([0b0000_0100]), 2);
 const SERIAL_BYTES = 16;
 const KEY_ID_BYTES = 20;
@@ -187,7 +188,11 @@ function buildExtensions(
   const sides = use === "node" ? [SERVER_AUTHENTICATION, CLIENT_AUTHENTICATION] : [CLIENT_AUTHENTICATION];
   return [
     criticalExtension(BASIC_CONSTRAINTS, sequence()),
-    criticalExtension(KEY_USAGE, DIGITAL_SIGNATURE),
+    // An old TLS client without ECDHE encrypts its secret for the RSA key.
+    criticalExtension(
+      KEY_USAGE,
+      publicKey.asymmetricKeyType === "rsa" ? SIGN_AND_ENCIPHER : DIGITAL_SIGNATURE,
+    ),
     extension(EXTENDED_KEY_USAGE, sequence(...sides)),
     subjectKey,
     authorityKey,

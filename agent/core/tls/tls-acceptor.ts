@@ -16,11 +16,12 @@ const NO_CERTIFICATE = [
 
 /**
  * Resolves with a function that performs the server side of a TLS handshake on an accepted socket, and then calls `onSecure`. The
- * `certificate` callback is polled for the current certificate. `protocols` are the ALPN protocols to offer.
+ * `certificate` callback is polled for the current certificate, or for one of each key type.
+ * `protocols` are the ALPN protocols to offer.
  */
 export async function createTlsAcceptor(
   { scope, logger }: Pick<Context, "scope" | "logger">,
-  certificate: () => Promise<CertificatePair>,
+  certificate: () => Promise<CertificatePair | readonly CertificatePair[]>,
   onSecure: (socket: TLSSocket) => void,
   protocols?: string[],
 ): Promise<(socket: Socket) => void> {
@@ -33,12 +34,13 @@ export async function createTlsAcceptor(
 
   let loaded: string | null = null;
   const load = async (): Promise<void> => {
-    const pair = await certificate();
-    const next = pair.cert + pair.key;
+    const pairs = [await certificate()].flat();
+    const [cert, key] = [pairs.map(({ cert }) => cert), pairs.map(({ key }) => key)];
+    const next = [cert, key].join();
     if (next === loaded) return;
     // Node would treat an empty file as no certificate, and every handshake would fail.
-    if (pair.cert === "" || pair.key === "") throw new Error("the certificate or key file is empty");
-    tls.setSecureContext(pair);
+    if ([...cert, ...key].includes("")) throw new Error("the certificate or key file is empty");
+    tls.setSecureContext({ cert, key });
     loaded = next;
   };
   const reload = async (): Promise<void> => {

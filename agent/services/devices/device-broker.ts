@@ -38,7 +38,7 @@ export interface DeviceBrokerOptions
     Pick<ClientContext, "stream" | "sentTopics"> {
   readonly listen: ListenAddress;
   readonly settings: Settings;
-  readonly certificate: () => Promise<CertificatePair>;
+  readonly certificates: () => Promise<readonly CertificatePair[]>;
   readonly access: AccessTokens;
 }
 

@@ -33,20 +33,21 @@ export interface Arrival extends Pick<ConnectionOptions, "socket" | "charge" | "
 
 interface ListenerOptions extends Pick<Context, "scope" | "clock" | "logger"> {
   readonly listen: ListenAddress;
-  readonly certificate: () => Promise<CertificatePair>;
+  readonly certificates: () => Promise<readonly CertificatePair[]>;
   readonly settings: Pick<Settings, "httpOrigins" | "devicePacketBytes" | "devicePacketsPerS">;
   readonly accept: (arrival: Arrival) => Connection;
 }
 
 /** Serves MQTT over TCP, TLS, WebSocket and secure WebSocket on one port, and resolves with that port. Rejects as `listenOn` does. */
 export async function listenForDevices(options: ListenerOptions): Promise<number> {
-  const { listen, certificate, settings, scope, clock } = options;
+  const { listen, certificates, settings, scope, clock } = options;
   const limiter = new ClientLimiter(
     { ...STRANGERS, brokerPacketsPerSecondMax: settings.devicePacketsPerS },
     clock,
   );
   const sockets = new Set<Socket>();
-  const tls = await createTlsAcceptor(options, certificate, (socket) => route(socket, false));
+  // The first TLS client creates this, because deriving the RSA key would otherwise delay every start of the agent.
+  let tls: ReturnType<typeof createTlsAcceptor> | null = null;
 
   const route = (socket: Socket, mayStartTls: boolean): void => {
     const address = socket.remoteAddress ?? "";
@@ -64,8 +65,11 @@ export async function listenForDevices(options: ListenerOptions): Promise<number
       else if (first[0] !== TLS_BYTE) upgrade(socket, options, charge, accept);
       else if (!mayStartTls) socket.destroy();
       else {
-        timer.cancel();
-        tls(socket);
+        tls ??= createTlsAcceptor(options, certificates, (secure) => route(secure, false));
+        void tls.then((handshake) => {
+          timer.cancel();
+          if (!socket.destroyed) handshake(socket);
+        });
       }
     });
   };

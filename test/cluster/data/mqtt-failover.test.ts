@@ -1,8 +1,11 @@
+import { once } from "node:events";
+import { connect } from "node:tls";
 import { connectAsync, type MqttClient } from "mqtt";
 import { t } from "tap";
 import { MqttSite } from "../../harness/clients/mqtt-site.ts";
 import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { parameter } from "../../harness/parameter.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const KILLS = parameter("KILLS", 3);
@@ -105,6 +108,29 @@ t.test("MQTT on three boxes", async (t) => {
     t.match(await old.next(), { cmd: "disconnect", reasonCode: 0x8e });
     await next.subscribe("state");
     t.match(await next.next(), { retain: true, payload: Buffer.from("open") });
+  });
+
+  await t.test("all boxes have the same TLS keys, also those that have restarted", async (t) => {
+    const ca = (await runTrivet(["key", "show", "--ca", "--data", `${agents[0]?.directory}`])).stdout;
+    const clients = {
+      rsa: { maxVersion: "TLSv1.2", ciphers: "ECDHE-RSA-AES128-GCM-SHA256", sigalgs: "RSA+SHA256" },
+      ec: { sigalgs: "ECDSA+SHA256" },
+    } as const;
+    for (const [type, options] of Object.entries(clients)) {
+      const keys = ports.map(async (port) => {
+        const socket = connect({ host: "127.0.0.1", port, ca, ...options });
+        await once(socket, "secureConnect");
+        const key = socket.getPeerX509Certificate()?.publicKey;
+        socket.destroy();
+        return `${key?.asymmetricKeyType} ${key?.export({ type: "spki", format: "pem" })}`;
+      });
+      const distinct = [...new Set(await Promise.all(keys))];
+      t.strictSame(
+        distinct.map((key) => key.split(" ")[0]),
+        [type],
+        `one ${type} key`,
+      );
+    }
   });
 
   await t.test("without a quorum nothing is acknowledged, but QoS 0 still flows", async (t) => {

@@ -1,4 +1,12 @@
-import { generateKeyPairSync, X509Certificate } from "node:crypto";
+import {
+  createPublicKey,
+  generateKeyPairSync,
+  hash,
+  type KeyObject,
+  sign,
+  verify,
+  X509Certificate,
+} from "node:crypto";
 import { t } from "tap";
 import { Authority } from "../../../agent/core/tls/authority.ts";
 import { NodeCertificate } from "../../../agent/core/tls/node-certificate.ts";
@@ -144,4 +152,21 @@ t.test("NodeCertificate", async (t) => {
     );
     t.end();
   });
+});
+
+t.test("the devices' keys change with the cluster key, and with nothing else", async (t) => {
+  const options = { privateKey, cluster: CLUSTER, lifeMs: DAY_MS, scope: testScope(new ManualClock()) };
+  const node = new NodeCertificate({ ...options, ring: ringOf(KEY) });
+  const pinOf = (key: KeyObject) =>
+    hash("sha256", createPublicKey(key).export({ type: "spki", format: "der" })).slice(0, 16);
+  const keys = await node.deviceKeys();
+  t.strictSame(
+    keys.map(pinOf),
+    ["8623a1a8887958fd", "95b09d281cdec15c"],
+    "devices have pinned them, so later versions must agree",
+  );
+  t.match(keys, [{ asymmetricKeyType: "ec" }, { asymmetricKeyDetails: { modulusLength: 2_048 } }]);
+  for (const key of keys) t.ok(verify("sha256", KEY, createPublicKey(key), sign("sha256", KEY, key)));
+  node.useRing(ringOf(OTHER_KEY));
+  t.equal(new Set([...keys, ...(await node.deviceKeys())].map(pinOf)).size, 4);
 });
