@@ -193,8 +193,9 @@
 #device-connections: 2000
 
 # Packets per second that the MQTT clients at one address may send. Every 512 bytes count as a
-# further packet. A box delivers up to 20 times as many messages, and each access token has a share
-# of those. The value must be a whole number of packets from 100 to 1000000. (TRIVET_DEVICE_RATE)
+# further packet. A box reads up to 4 times as many from clients with access tokens, and delivers up
+# to 20 times as many messages. Each token has a share of both. The value must be a whole number of
+# packets from 100 to 1000000. (TRIVET_DEVICE_RATE)
 #device-rate: 2000
 
 # Maximum number of MQTT subscriptions on this box. Each access token has a share of it. The value

@@ -1,6 +1,7 @@
 import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
+import { connectAsync } from "mqtt";
 import { generate, type Packet, parser } from "mqtt-packet";
 import { freePorts } from "../harness/free-ports.ts";
 import { newKeyFile } from "../harness/key-cluster.ts";
@@ -19,6 +20,10 @@ const [DEVICES, PAYLOAD_BYTES, SECONDS] = [1_000, 100, 8];
 const STEADY_RATES = [500, 10];
 /** This many devices send packets of 1 MiB as fast as their rate limit allows. */
 const LARGE_SENDERS = 8;
+/** About as many as Home Assistant makes in a large house. */
+const SUBSCRIPTIONS = 3_000;
+/** With `--retained`, only the time to get retained values is measured. */
+const IS_ONLY_RETAINED = process.argv.includes("--retained");
 /** V8 grows its young generation during a burst of work, and shrinks it only after about half a minute without one. */
 const SETTLE_MS = Number(process.env["TRIVET_SETTLE_MS"] ?? 60_000);
 
@@ -68,6 +73,16 @@ function publish({ socket }: Device, nth: number, qos: 0 | 1, bytes = PAYLOAD_BY
 }
 
 async function measure(broker: Broker): Promise<ReadonlyMap<string, number | null>> {
+  const figures = IS_ONLY_RETAINED ? new Map<string, number | null>() : await measureDevices(broker);
+  for (const each of [500, 1])
+    for (const clean of [true, false]) {
+      const title = `s for 3,000 retained, ${each} a packet, ${clean ? "clean" : "persistent"}`;
+      figures.set(title, await measureRetained(broker.ports[0], each, clean));
+    }
+  return figures;
+}
+
+async function measureDevices(broker: Broker): Promise<Map<string, number | null>> {
   const figures = new Map<string, number | null>();
   const rss = () => memoryOf(broker.members[0]?.pid ?? 0).rss;
   await delay(SETTLE_MS);
@@ -144,6 +159,23 @@ async function measure(broker: Broker): Promise<ReadonlyMap<string, number | nul
   return figures;
 }
 
+/** Returns the seconds until one client has the retained values of `SUBSCRIPTIONS` topics, with `each` filters in a SUBSCRIBE packet. */
+async function measureRetained(port: number, each: number, clean: boolean): Promise<number> {
+  const topics = Array.from({ length: SUBSCRIPTIONS }, (_, nth) => `zigbee2mqtt/bulb ${nth}/state`);
+  const url = `mqtt://127.0.0.1:${port}`;
+  const client = await connectAsync(url, { clientId: `home-${each}-${clean}`, clean });
+  await Promise.all(topics.map((topic) => client.publishAsync(topic, "on", { qos: 1, retain: true })));
+  await delay(1_000);
+  const [startMs, missing] = [performance.now(), new Set(topics)];
+  await new Promise<void>((resolve) => {
+    client.on("message", (topic) => missing.delete(topic) && missing.size === 0 && resolve());
+    for (let from = 0; from < topics.length; from += each) client.subscribe(topics.slice(from, from + each));
+  });
+  const tookMs = performance.now() - startMs;
+  await client.endAsync();
+  return tookMs / 1_000;
+}
+
 /** Sells on the leader while devices send packets of 1 MiB, and describes how the cluster has held. */
 async function measureLarge([own, other]: Broker["ports"]): Promise<string> {
   const subscriber = await enter(other, 0, "sensor/#");
@@ -194,7 +226,8 @@ const leader = await cluster.untilLed();
 const members = [...cluster.agents.filter((agent) => agent !== leader), leader];
 const [first = 0, second = 0] = members.map((agent) => ports[cluster.agents.indexOf(agent)]);
 const ours = await measure({ members, ports: [first, second] });
-const underLarge = await measureLarge([first, second]).finally(() => cluster.end());
+const underLarge = IS_ONLY_RETAINED ? "" : await measureLarge([first, second]);
+await cluster.end();
 const mosquitto = await Mosquitto.start({ port, users: null, more: "max_connections -1\n" });
 const theirs = await measure({ members: [mosquitto], ports: [port, port] }).finally(() => mosquitto.end());
 print("", ["Trivet", "Mosquitto", "ratio"]);

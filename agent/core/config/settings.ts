@@ -374,7 +374,7 @@ export const SETTINGS = {
     remote: "restart",
     kind: integer({ min: 100, max: 1_000_000, unit: "packets" }),
     defaultOf: () => 2_000,
-    doc: "packets per second that the MQTT clients at one address may send. Every 512 bytes count as a further packet. A box delivers up to 20 times as many messages, and each access token has a share of those",
+    doc: "packets per second that the MQTT clients at one address may send. Every 512 bytes count as a further packet. A box reads up to 4 times as many from clients with access tokens, and delivers up to 20 times as many messages. Each token has a share of both",
   },
   deviceSubscriptions: {
     name: "device-subscriptions",

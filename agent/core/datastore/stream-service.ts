@@ -6,6 +6,7 @@ import type {
   StreamReader,
   StreamStep,
   StreamView,
+  TopicRange,
 } from "../store/data/stream.ts";
 import type { StatementResult, StreamRequest } from "../store/data/types.ts";
 import type { ObjectReadOptions } from "./objects-service.ts";
@@ -27,6 +28,13 @@ export interface StreamPage {
   readonly lost: number;
   /** The value to pass as `after` to get the next page. */
   readonly last: number;
+}
+
+export interface RetainedPage {
+  /** `range` is the index of the range in which the message was found. */
+  readonly messages: readonly (StreamMessage & { readonly range: number })[];
+  /** True if more messages may follow the last one. */
+  readonly isCut: boolean;
 }
 
 /** The topic of the placeholder that a reader gets in place of lost messages. `describeLoss` creates its payload. */
@@ -51,10 +59,7 @@ export interface StreamService {
   /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
   reader(name: string | null, options: ObjectReadOptions): Promise<StreamReader | null>;
   /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
-  retained(
-    topics: { readonly from: string; readonly to: string },
-    options: ObjectReadOptions,
-  ): Promise<{ readonly messages: readonly StreamMessage[]; readonly isCut: boolean }>;
+  retained(ranges: readonly TopicRange[], options: ObjectReadOptions): Promise<RetainedPage>;
   /**
    * Returns the messages that follow the id `after`, and waits up to `waitMs` if there are none. No state is kept between calls, so a slow
    * reader costs nothing. Rejects with `not-serving` or `stopping` if this node cannot serve the read: continue on another node.

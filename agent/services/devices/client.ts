@@ -19,8 +19,8 @@ const WILL_BYTES_MAX = 4_096;
 const GRACE_S = 60;
 /** The most QoS 2 messages that a client may leave unreleased. */
 const RECEIVED_MAX = 1_024;
-/** For the rate limit, a SUBSCRIBE counts as this many extra packets, because it needs a read through the leader. */
-const SUBSCRIBE_COST = 10;
+/** For the rate limit, a read through the leader counts as one more packet, and each filter of a SUBSCRIBE as a part of one. */
+const [READ_COST, FILTER_COST] = [1, 0.1];
 
 export interface ClientContext extends SessionContext, SubscriberContext {
   readonly shared: SharedSubscriptions;
@@ -94,7 +94,7 @@ export class Client {
         subscriber.onAcknowledged(packet.id);
         break;
       case "subscribe":
-        return this.#subscribe(packet, accepted);
+        return this.#subscribe([packet, ...this.connection.takeSubscribes()], accepted);
       case "unsubscribe":
         this.#unsubscribe(packet, accepted);
         break;
@@ -190,7 +190,12 @@ export class Client {
         ...(packet.clientId === "" && { assignedClientIdentifier: clientId }),
       },
     });
-    connection.accept(keepAliveS, (stage) => this.#context.quotas.turns(grant.account, stage));
+    const [{ quotas }, { account, token }] = [this.#context, grant];
+    connection.accept(
+      keepAliveS,
+      (stage) => quotas.turns(account, stage),
+      token && quotas.paceOf(account, "packets"),
+    );
   }
 
   /** Returns false, and reports the topic, if the client may not publish there. */
@@ -268,19 +273,17 @@ export class Client {
     }
   }
 
-  async #subscribe(
-    { id: messageId, requests, properties }: Packet<"subscribe">,
-    accepted: Accepted,
-  ): Promise<void> {
+  /** Handles SUBSCRIBE packets with one read and one write, because some clients send thousands of them at once. */
+  async #subscribe(packets: readonly Packet<"subscribe">[], accepted: Accepted): Promise<void> {
     const [{ connection }, { session, subscriber }] = [this, accepted];
-    const { subscriptionId: id = 0 } = properties;
-    connection.charge(SUBSCRIBE_COST + requests.length);
+    connection.charge(packets.reduce((sum, { requests }) => sum + FILTER_COST * requests.length, READ_COST));
     // What the client has published before must be among the retained messages, even if it had QoS 0.
     await connection.until(() => !session.isStoring);
     const { revision: newest } = await this.#context.stream.state(READ_OPTIONS);
     if (connection.signal.aborted) return;
     const joined: (Promise<void> | undefined)[] = [];
-    const granted = requests.map(({ filter, qos: wanted, isNoLocal, keepsRetain, retainHandling }) => {
+    const add = (request: Packet<"subscribe">["requests"][number], id = 0): number => {
+      const { filter, qos: wanted, isNoLocal, keepsRetain, retainHandling } = request;
       const refuse = (code: number): number => (connection.version === 5 ? code : REASON.unspecified);
       if (!isWithinLimits(filter)) return refuse(REASON.badFilter);
       const [qos, isNew] = [Math.min(wanted, 1), !session.subscriptions.has(filter)];
@@ -292,13 +295,17 @@ export class Client {
       if (!this.#memberships.has(filter) && (retainHandling === 0 || (retainHandling === 1 && isNew)))
         subscriber.sendRetained(filter, newest);
       return qos;
-    });
+    };
+    const answers = packets.map(({ id: messageId, requests, properties }) => ({
+      messageId,
+      granted: requests.map((request) => add(request, properties.subscriptionId)),
+    }));
     // Hold messages until the SUBACK is sent. The specification allows sending them earlier, but some clients would drop them.
     subscriber.pause();
     await Promise.all(joined);
     if (connection.signal.aborted) return;
     const onStored = (): void => {
-      connection.send({ cmd: "suback", messageId, granted });
+      for (const answer of answers) connection.send({ cmd: "suback", ...answer });
       subscriber.resume();
     };
     session.write({ hasState: true, onStored });

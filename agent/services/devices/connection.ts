@@ -9,7 +9,7 @@ import type { Traffic } from "./figures.ts";
 import { Outlet } from "./outlet.ts";
 import { type Delivery, encodePublishHead, type Packet, PacketParser } from "./packets.ts";
 import { demand, LARGE_BYTES, type Message, MqttError, REASON, RETURN_CODES } from "./protocol.ts";
-import type { Stage } from "./quotas.ts";
+import type { Pace, Stage } from "./quotas.ts";
 
 /** The time limit for sending CONNECT, and its size limit. */
 const [CONNECT_MS, CONNECT_BYTES_MAX] = [10_000, 16 * 1024];
@@ -25,6 +25,9 @@ const UNREAD_BYTES_MAX = 512 * 1024;
 const WRITE_BYTES = 150;
 /** A smaller payload is copied into its packet, which is cheaper than a second write. */
 const COPIED_BYTES_MAX = 4_096;
+const SUBSCRIBE_BYTE = 0x82;
+/** Other work waits while this many SUBSCRIBE packets are handled. */
+const SUBSCRIBES_MAX = 500;
 /** Ends the loop that reads packets. */
 const ENDED = new Error("The client has closed the connection.");
 
@@ -38,6 +41,12 @@ export interface ConnectionOptions {
   /** The largest packet that the client may send. */
   readonly packetBytesMax: number;
   readonly traffic: Traffic;
+}
+
+interface Frame {
+  readonly headBytes: number;
+  /** The size of the whole packet. */
+  readonly size: number;
 }
 
 type Handler = (packet: Packet) => Promise<void> | undefined;
@@ -55,6 +64,8 @@ export class Connection extends Outlet {
   readonly #timer: Timeout;
   /** Returns the semaphores that limit the large packets of the client's token. Null until the client is accepted. */
   #turns: ((stage: Stage) => Semaphore) | null = null;
+  /** The packet rate of the client's token. Null until the client is accepted, and if it has no token. */
+  #pace: Pace | null = null;
   /** The bytes that have been read but not parsed. */
   #input: Buffer = Buffer.alloc(0);
   /** The cost of the input that has not been counted against the rate limit yet. */
@@ -102,8 +113,9 @@ export class Connection extends Outlet {
   }
 
   /** Call this after a successful CONNACK. From then on, 1.5 keep-alive intervals of silence end the connection [MQTT-3.1.2-24]. */
-  accept(keepAliveS: number, turns: (stage: Stage) => Semaphore): void {
+  accept(keepAliveS: number, turns: (stage: Stage) => Semaphore, pace: Pace | null): void {
     this.#turns = turns;
+    this.#pace = pace;
     this.changed();
     this.#options.onAccepted();
     if (keepAliveS > 0) this.#expectWithin(1_500 * keepAliveS);
@@ -128,6 +140,17 @@ export class Connection extends Outlet {
     return isSent;
   }
 
+  /** Takes the SUBSCRIBE packets that directly follow the current packet and have already arrived, so that they can be handled together. */
+  takeSubscribes(): readonly Packet<"subscribe">[] {
+    const packets: Packet<"subscribe">[] = [];
+    while (this.#input[0] === SUBSCRIBE_BYTE && packets.length < SUBSCRIBES_MAX) {
+      const frame = this.#frame();
+      if (frame === null || frame.size > this.#input.length) break;
+      packets.push(this.#take(frame) as Packet<"subscribe">);
+    }
+    return packets;
+  }
+
   /** Counts packets against the client's rate limit. The connection pauses for them before it reads on. */
   charge(packets: number): void {
     this.#cost += packets;
@@ -135,7 +158,8 @@ export class Connection extends Outlet {
 
   spend(packets: number): Promise<void> {
     const { scope, charge } = this.#options;
-    const waitMs = charge(packets);
+    this.#pace?.charge(packets);
+    const waitMs = Math.max(charge(packets), this.#pace?.waitMs ?? 0);
     return waitMs > 0 ? pauseAtMost(scope.clock, waitMs, scope.signal) : nextTurn(scope.clock);
   }
 
@@ -152,25 +176,34 @@ export class Connection extends Outlet {
 
   /** Handles the next packet, or reads more input. Returns no promise if it is done, which is the usual case in a burst. */
   #next(handle: Handler): Promise<void> | undefined {
-    const frame = frameAt(this.#input, 0);
+    const [frame, turns] = [this.#frame(), this.#turns];
     if (frame === null) return this.#fill(this.#input.length + 1);
-    const { headBytes, remainingLength, isMalformed } = frame;
-    // [MQTT5-1.5.5-1]
-    const isPadded = this.version === 5 && headBytes > 2 && this.#input[headBytes - 1] === 0;
-    demand(!isMalformed && !isPadded, "malformed", "The length of a packet is invalid.");
-    const [size, turns] = [headBytes + remainingLength, this.#turns];
-    const sizeMax = turns === null ? CONNECT_BYTES_MAX : this.receivedBytesMax;
-    demand(size <= sizeMax, "tooLarge", `A packet exceeds the limit of ${sizeMax} bytes.`);
-    if (size <= this.#input.length) return this.#handle(headBytes, size, handle);
+    const { size } = frame;
+    if (size <= this.#input.length) return handle(this.#take(frame));
     if (size <= LARGE_BYTES || turns === null) return this.#fill(size);
     this.#heardMs = null;
     return this.inTurn(turns("sending"), async () => {
       await this.#fill(size);
-      if (!this.scope.isClosed) await this.#handle(headBytes, size, handle);
+      if (!this.scope.isClosed) await handle(this.#take(frame));
     });
   }
 
-  #handle(headBytes: number, size: number, handle: Handler): Promise<void> | undefined {
+  /** Checks the header of the next packet. Returns null if it has not arrived yet. */
+  #frame(): Frame | null {
+    const frame = frameAt(this.#input, 0);
+    if (frame === null) return null;
+    const { headBytes, remainingLength, isMalformed } = frame;
+    // [MQTT5-1.5.5-1]
+    const isPadded = this.version === 5 && headBytes > 2 && this.#input[headBytes - 1] === 0;
+    demand(!isMalformed && !isPadded, "malformed", "The length of a packet is invalid.");
+    const size = headBytes + remainingLength;
+    const sizeMax = this.#turns === null ? CONNECT_BYTES_MAX : this.receivedBytesMax;
+    demand(size <= sizeMax, "tooLarge", `A packet exceeds the limit of ${sizeMax} bytes.`);
+    return { headBytes, size };
+  }
+
+  /** Removes the next packet from the input, and parses it. */
+  #take({ headBytes, size }: Frame): Packet {
     const { packets, published } = this.#options.traffic;
     const input = this.#input;
     this.#input = input.subarray(size);
@@ -180,7 +213,7 @@ export class Connection extends Outlet {
     published.received += Number(packet.kind === "publish");
     // Charge little for a PUBACK, because a subscriber cannot choose how many messages it must acknowledge.
     this.#cost += packet.kind === "puback" ? 0.1 : 1;
-    return handle(packet);
+    return packet;
   }
 
   /** Reads until the input has `size` bytes. */

@@ -64,7 +64,7 @@ export class Group extends Outlet {
     super(scope);
     this.#context = context;
     this.#turns = context.quotas.turns(first.account, "dealing");
-    this.#pace = context.quotas.paceOf(first.account);
+    this.#pace = context.quotas.paceOf(first.account, "deliveries");
     scope.defer(() => {
       for (const seat of this.#seats.values()) this.#takeBack(seat, () => true);
     });

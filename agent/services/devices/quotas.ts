@@ -9,7 +9,8 @@ import { MqttError } from "./protocol.ts";
 
 /** The limits of one box. The store enforces those of the site. */
 type BoxQuota = "connections" | "subscriptions";
-type Limit = Quota | BoxQuota | "deliveries";
+type Paced = keyof typeof PACES;
+type Limit = Quota | BoxQuota | Paced;
 
 const DESCRIPTIONS: Readonly<Record<Limit, readonly [what: string, remedy: string]>> = {
   unsent: ["messages that wait for head office", "check the uplink, or raise stream-limit"],
@@ -19,6 +20,7 @@ const DESCRIPTIONS: Readonly<Record<Limit, readonly [what: string, remedy: strin
   connections: ["connections to a box", "raise device-connections"],
   subscriptions: ["subscriptions on a box", "raise device-subscriptions"],
   deliveries: ["messages that a box delivers each second", "raise device-rate"],
+  packets: ["packets that a box reads each second", "raise device-rate"],
 };
 
 /** A limit counts as a problem until it has not been reached for this long. */
@@ -28,31 +30,37 @@ const PROBLEMS_MAX = 8;
 /** An account with a share of 100 % may have this many large packets in each `Stage`. */
 const LARGE_PACKETS_MAX = 64;
 
-/** An account with a share of 100 % may get this many times `device-rate` messages a second, and a second's worth at once. */
-const DELIVERY_FACTOR = 20;
+/**
+ * The rates of an account with a share of 100 %, as multiples of `device-rate`, and how many seconds' worth it may use at once. With the
+ * default share, a token may send as much as one address. Its burst lets all its devices reconnect after a failover.
+ */
+const PACES = {
+  deliveries: { factor: 20, burstS: 1 },
+  packets: { factor: 4, burstS: 5 },
+} as const;
 
 /** Where a large packet takes memory: in a WebSocket, on its way in, on its way out, or with a member of a shared subscription. */
 export type Stage = "framing" | "sending" | "receiving" | "dealing";
 
-/** Limits the rate at which a box delivers messages to one account, because one message for many subscribers is much work. */
+/** Limits the rate at which a box reads one account's packets, or delivers messages to it. */
 export class Pace {
-  readonly #deliveries: TokenBucket;
+  readonly #bucket: TokenBucket;
   readonly #reports: TokenBucket;
   readonly #onExceeded: () => void;
 
-  constructor(clock: Clock, perSecond: number, onExceeded: () => void) {
-    this.#deliveries = new TokenBucket(clock, { burst: perSecond, intervalMs: 1_000 / perSecond });
+  constructor(clock: Clock, perSecond: number, burstS: number, onExceeded: () => void) {
+    this.#bucket = new TokenBucket(clock, { burst: burstS * perSecond, intervalMs: 1_000 / perSecond });
     this.#reports = new TokenBucket(clock, { burst: 1, intervalMs: 1_000 });
     this.#onExceeded = onExceeded;
   }
 
-  /** How long the next delivery must wait. */
+  /** How long further work must wait. */
   get waitMs(): number {
-    return this.#deliveries.waitMs();
+    return this.#bucket.waitMs();
   }
 
-  charge(deliveries: number): void {
-    if (this.#deliveries.take(deliveries) > 0 && this.#reports.tryTake()) this.#onExceeded();
+  charge(cost: number): void {
+    if (this.#bucket.take(cost) > 0 && this.#reports.tryTake()) this.#onExceeded();
   }
 }
 
@@ -118,12 +126,12 @@ export class Quotas {
     return new MqttError("quotaExceeded", problem);
   }
 
-  paceOf(account: Account): Pace {
+  paceOf(account: Account, quota: Paced): Pace {
     const [{ clock, settings }, { name, share }] = [this.#options, account];
-    const key = `${share} ${name}`;
-    const onExceeded = () => this.report(account, { quota: "deliveries", isShare: share < 100 });
-    const perSecond = (DELIVERY_FACTOR * settings.devicePacketsPerS * share) / 100;
-    const pace = this.#paces.get(key) ?? new Pace(clock, perSecond, onExceeded);
+    const [key, { factor, burstS }] = [`${quota} ${share} ${name}`, PACES[quota]];
+    const onExceeded = () => this.report(account, { quota, isShare: share < 100 });
+    const perSecond = (factor * settings.devicePacketsPerS * share) / 100;
+    const pace = this.#paces.get(key) ?? new Pace(clock, perSecond, burstS, onExceeded);
     this.#paces.set(key, pace);
     return pace;
   }

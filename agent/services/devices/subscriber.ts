@@ -5,7 +5,7 @@ import {
   type StreamService,
 } from "../../core/datastore/stream-service.ts";
 import { matchesTopic } from "../../core/datastore/topic-filter.ts";
-import { sizeOf } from "../../core/store/data/stream.ts";
+import { sizeOf, type TopicRange } from "../../core/store/data/stream.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import { ownBytes } from "../../platform/encoding/codec.ts";
 import type { FanOut, Receiver } from "./fan-out.ts";
@@ -32,6 +32,8 @@ const PACKET_IDS = 65_535;
 const READ_WAIT_MS = 1_000;
 /** Reading a page counts as this many deliveries. */
 const READ_COST = 5;
+/** One read fetches the retained messages of at most this many subscriptions. */
+const RANGES_MAX = 256;
 
 export interface SubscriberContext {
   readonly stream: StreamService;
@@ -49,6 +51,11 @@ interface ClientLimits {
   readonly window: number;
   /** Returns false for a topic that the client's token does not cover. */
   readonly allows: (topic: string) => boolean;
+}
+
+/** A subscription that is waiting for its retained messages. `from` advances as they are sent. */
+interface RetainedDue extends Subscription, TopicRange {
+  from: string;
 }
 
 /** Why a message is sent: as the next of the stream, as a retained copy, or for a shared subscription, which is told of the acknowledgement. */
@@ -69,7 +76,7 @@ export class Subscriber implements Receiver {
   /** The unacknowledged messages by packet id, oldest first. The value is the message's id, or its `Purpose` if it has no place in the order. */
   readonly #inflight = new Map<number, number | Exclude<Purpose, "next">>();
   /** The subscriptions still waiting for their retained messages, by filter. Messages newer than `since` come from the stream instead. */
-  readonly #retainedDue = new Map<string, Subscription>();
+  readonly #retainedDue = new Map<string, RetainedDue>();
   /** The last stream id that was checked for this client. While the subscriber is live, `FanOut.head` may be further (see `#searched`). */
   #cursor: number;
   #isLive = true;
@@ -84,7 +91,7 @@ export class Subscriber implements Receiver {
     this.#limits = limits;
     this.#session = session;
     this.#outlet = outlet;
-    this.#pace = context.quotas.paceOf(session.account);
+    this.#pace = context.quotas.paceOf(session.account, "deliveries");
     this.#cursor = session.position;
     const error = context.quotas.take("subscriptions", session.account, this.#weight);
     if (error !== null) throw error;
@@ -137,10 +144,11 @@ export class Subscriber implements Receiver {
   sendRetained(filter: string, newest: number): void {
     const subscription = this.#session.subscriptions.get(filter);
     if (subscription === undefined) return;
-    this.#retainedDue.set(filter, {
-      ...subscription,
-      since: Math.max(newest, subscription.since, this.#cursor),
-    });
+    // `a/#` also matches `a` [MQTT-4.7.1-2].
+    const from = filter.replace(/\/?#$|\+.*$/s, "");
+    const to = from === filter ? filter : `${from}\u{10FFFF}`;
+    const since = Math.max(newest, subscription.since, this.#cursor);
+    this.#retainedDue.set(filter, { ...subscription, since, from, to });
   }
 
   /** Returns false if the session does not have the filter. */
@@ -239,8 +247,7 @@ export class Subscriber implements Receiver {
     const { fanOut } = this.#context;
     while (!this.#outlet.signal.aborted) {
       if (this.isPaused) await this.#outlet.until(() => !this.isPaused);
-      const [due] = this.#retainedDue.values();
-      if (due !== undefined) await this.#readRetained(due);
+      if (this.#retainedDue.size > 0) await this.#readRetained();
       else if (this.#held.length > 0) {
         this.#heldBytes = 0;
         for (const message of this.#held.splice(0)) this.#sendMatching(message);
@@ -275,32 +282,43 @@ export class Subscriber implements Receiver {
     await this.#outlet.spend(1);
   }
 
-  /** Sends the retained messages that match the filter [MQTT-3.3.1-6]. */
-  async #readRetained(subscription: Subscription): Promise<void> {
+  /** Sends the next page of retained messages [MQTT-3.3.1-6]. One read serves many subscriptions, because each goes through the leader. */
+  async #readRetained(): Promise<void> {
     const { stream, figures } = this.#context;
-    const { filter, since } = subscription;
-    // `a/#` also matches `a` [MQTT-4.7.1-2].
-    const prefix = filter.replace(/\/?#$|\+.*$/s, "");
-    const to = prefix === filter ? filter : `${prefix}\u{10FFFF}`;
-    const isDue = (): boolean =>
-      this.#retainedDue.get(filter) === subscription && !this.#outlet.signal.aborted;
-    const isWanted = ({ id, topic }: StreamMessage): boolean => id <= since && matchesTopic(filter, topic);
-    if (filter.startsWith("$SYS/"))
-      for (const figure of figures().filter(isWanted)) this.#send(figure, [subscription], "retained");
-    for (let [from, isMore] = [prefix, true]; isMore && isDue(); ) {
-      let count = 0;
-      const read = () => stream.retained({ from, to }, READ_OPTIONS);
-      await this.#withPage(read, isWanted, async ({ messages, isCut }) => {
-        for (const stored of messages.filter(isWanted)) {
+    const dues: RetainedDue[] = [];
+    for (const due of this.#retainedDue.values()) if (dues.push(due) === RANGES_MAX) break;
+    const isDue = (due: RetainedDue): boolean =>
+      this.#retainedDue.get(due.filter) === due && !this.#outlet.signal.aborted;
+    const matches = (due: RetainedDue | undefined, { id, topic }: StreamMessage): due is RetainedDue =>
+      due !== undefined && id <= due.since && matchesTopic(due.filter, topic);
+    const read = () =>
+      stream.retained(
+        dues.map(({ from, to }) => ({ from, to })),
+        READ_OPTIONS,
+      );
+    let count = 0;
+    await this.#withPage(
+      read,
+      (stored) => matches(dues[stored.range], stored),
+      async ({ messages, isCut }) => {
+        for (const stored of messages) {
+          const due = dues[stored.range];
+          if (due !== undefined) due.from = `${stored.topic}\u0001`;
+          if (!matches(due, stored)) continue;
           if (this.#pace.waitMs > 0) await this.#keepPace();
           while (!this.#mayGoOn(stored)) await this.#outlet.until(() => this.#mayGoOn(stored));
-          if (isDue()) this.#send(withDetails(stored), [subscription], "retained");
+          if (isDue(due)) this.#send(withDetails(stored), [due], "retained");
         }
-        [from, isMore, count] = [`${messages.at(-1)?.topic}\u0001`, isCut, messages.length];
-      });
-      await this.#outlet.spend(1 + count / 10);
-    }
-    if (isDue()) this.#retainedDue.delete(filter);
+        const finished = isCut ? dues.slice(0, messages.at(-1)?.range) : dues;
+        for (const due of finished.filter(isDue)) {
+          this.#retainedDue.delete(due.filter);
+          if (!due.filter.startsWith("$SYS/")) continue;
+          for (const figure of figures()) if (matches(due, figure)) this.#send(figure, [due], "retained");
+        }
+        count = Math.max(messages.length, finished.length);
+      },
+    );
+    await this.#outlet.spend(1 + count / 10);
   }
 
   /**
@@ -309,7 +327,7 @@ export class Subscriber implements Receiver {
    */
   async #withPage<Page extends { readonly messages: readonly StreamMessage[] }>(
     read: () => Promise<Page>,
-    isWanted: (message: StreamMessage) => boolean,
+    isWanted: (message: Page["messages"][number]) => boolean,
     use: (page: Page) => Promise<void>,
   ): Promise<void> {
     const cutAtLarge = (page: Page): Page => {

@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { connect } from "node:net";
 import { connectAsync } from "mqtt";
-import { generate, type IConnectPacket } from "mqtt-packet";
+import { generate, type IConnectPacket, type Packet } from "mqtt-packet";
 import { t } from "tap";
 import { WebSocket } from "ws";
 import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
@@ -114,6 +114,50 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
       JSON.stringify(await agent.status()),
       /the token echo have used up its share of messages that a box delivers/,
     );
+  });
+
+  await t.test("a token gets only its share of the packets, from however many addresses", async (t) => {
+    const password = Buffer.from(await operate(agent, "token", "create", "swarm", "--share", "1"));
+    const clients = await Promise.all(Array.from({ length: 10 }, () => enter({ username: "any", password })));
+    const pings = Array.from({ length: 50 }, () => ({ cmd: "pingreq" }) as const);
+    for (const client of clients) client.send(...pings);
+    for (const client of clients) for (const _ of pings) await client.next();
+    for (const client of clients) t.match(await client.request({ cmd: "pingreq" }), { cmd: "pingresp" });
+    t.match(JSON.stringify(await agent.status()), /the token swarm have used up its share of packets/);
+  });
+
+  await t.test("many subscriptions get each of their retained messages once, with few reads", async (t) => {
+    const topics = Array.from({ length: 600 }, (_, nth) => `lamp/${nth}`);
+    const publisher = await enter();
+    const payloadOf = (nth: number) => Buffer.alloc(nth === 300 ? 70_000 : 1);
+    publisher.send(...topics.map((topic, nth) => publishOf(topic, payloadOf(nth), { retain: true })));
+    for (const _ of topics) await publisher.next();
+    // This share allows a burst of 2,000 packets and 2,000 deliveries. A read for each subscription would exceed both.
+    const password = Buffer.from(await operate(agent, "token", "create", "home", "--share", "5"));
+    const home = await enter({ username: "any", password });
+    const filters = ["none/#", ...topics.slice(0, 300), "lamp/+", ...topics.slice(300), "none"];
+    home.send(
+      ...filters.map(
+        (topic, nth): Packet => ({
+          cmd: "subscribe",
+          messageId: nth + 1,
+          subscriptions: [{ topic, qos: 0 }],
+        }),
+      ),
+    );
+    const [acknowledged, received]: [unknown[], string[]] = [[], []];
+    while (acknowledged.length < filters.length || received.length < 2 * topics.length) {
+      const packet = await home.next();
+      if (packet?.cmd === "publish") received.push(packet.topic);
+      else acknowledged.push(packet?.messageId);
+    }
+    t.strictSame(
+      acknowledged,
+      filters.map((_, nth) => nth + 1),
+    );
+    t.strictSame(received.sort(), [...topics, ...topics].sort());
+    t.match(await home.request({ cmd: "pingreq" }), { cmd: "pingresp" });
+    t.notMatch(JSON.stringify(await agent.status()), /the token home/);
   });
 
   await t.test("a large packet also arrives over WebSocket", async (t) => {

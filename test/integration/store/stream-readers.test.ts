@@ -197,7 +197,7 @@ t.test("retained messages have a limit, and can always be replaced or removed", 
   const retain = (account: Account, ...messages: readonly (readonly [topic: string, bytes: number])[]) =>
     step(node, 0, as(account, publish(...messages.map(([topic, bytes]) => message(topic, bytes, true)))));
   const topics = async () =>
-    (await node.store.readState({ kind: "retained", from: "", to: "z" }, READ)).changes
+    (await node.store.readState({ kind: "retained", ranges: [{ from: "", to: "z" }] }, READ)).changes
       .map(({ key }) => Buffer.from(key))
       .join("");
   await configure(node, { retainedBytesMax: 4_000 });

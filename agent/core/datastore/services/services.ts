@@ -209,9 +209,15 @@ function clusterStream(datastore: Datastore, clock: Clock): StreamService {
       invariant(result.kind === "step", "a step has a result of another kind");
       return result;
     },
-    async retained(topics, options) {
-      const { changes, isCut } = await datastore.read({ kind: "retained", ...topics }, at(options));
-      return { messages: changes.map(toMessage), isCut };
+    async retained(wanted, options) {
+      const { changes, ranges, isCut } = await datastore.read(
+        { kind: "retained", ranges: wanted },
+        at(options),
+      );
+      return {
+        messages: changes.map((each, nth) => ({ ...toMessage(each), range: ranges[nth] ?? 0 })),
+        isCut,
+      };
     },
     async read({ after, waitMs, signal }) {
       const all = { space: "stream", range: ALL_KEYS } as const;

@@ -150,11 +150,14 @@ export class ChangePage {
     this.#limits = limits;
   }
 
+  get isFull(): boolean {
+    return this.changes.length >= this.#limits.limit || this.#bytes >= this.#limits.bytesMax;
+  }
+
   /** Returns false if the page is full. */
   add(change: KvChange): boolean {
     const last = this.changes.at(-1)?.revision ?? change.revision;
-    const isFull = this.changes.length >= this.#limits.limit || this.#bytes >= this.#limits.bytesMax;
-    if (isFull && last !== change.revision) {
+    if (this.isFull && last !== change.revision) {
       this.cutAfter = last;
       return false;
     }

@@ -210,13 +210,19 @@ export interface StepResult {
   readonly exceeded: Exceeded | null;
 }
 
+/** The topics between `from` and `to`, inclusive. */
+export interface TopicRange {
+  readonly from: string;
+  readonly to: string;
+}
+
 export type StreamReadRequest =
   | { readonly kind: "progress" }
   | { readonly kind: "agenda" }
   /** If `name` is null, returns the reader that is furthest behind. */
   | { readonly kind: "reader"; readonly name: string | null }
-  /** Returns a page of the retained messages whose topics lie between `from` and `to`, inclusive, in the order of their topics. */
-  | { readonly kind: "retained"; readonly from: string; readonly to: string };
+  /** Returns a page of the retained messages, range by range, and within a range in the order of their topics. */
+  | { readonly kind: "retained"; readonly ranges: readonly TopicRange[] };
 
 export type StreamReadResponse =
   | ({ readonly kind: "progress" } & CaptureProgress)
@@ -225,5 +231,7 @@ export type StreamReadResponse =
   | {
       readonly kind: "retained";
       readonly changes: readonly KvChange[];
+      /** For each change, the index of its range. */
+      readonly ranges: readonly number[];
       readonly isCut: boolean;
     };

@@ -1,3 +1,4 @@
+import { ChangePage } from "../data/kv.ts";
 import { READER_BYTES_MAX } from "../data/limits.ts";
 import {
   type Account,
@@ -8,6 +9,7 @@ import {
   type StreamReadRequest,
   type StreamReadResponse,
   type StreamStep,
+  type TopicRange,
 } from "../data/stream.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { DeviceMessages, RETAINED_SCHEMA } from "./device-messages.ts";
@@ -96,11 +98,7 @@ export class StreamReaders {
   read(request: Exclude<StreamReadRequest, { readonly kind: "progress" }>): StreamReadResponse {
     const { kind } = request;
     if (kind === "agenda") return { kind, ...this.#agenda };
-    if (kind === "retained") {
-      const source = "_trivet_retained WHERE topic BETWEEN ? AND ? ORDER BY topic";
-      const page = readMessages(this.#file, source, [request.from, request.to], RETAINED_PAGE);
-      return { kind, changes: page.changes, isCut: page.cutAfter !== null };
-    }
+    if (kind === "retained") return this.#readRetained(request.ranges);
     const { name } = request;
     const sql = `SELECT name, position, state FROM _trivet_readers ${name === null ? "ORDER BY position, name LIMIT 1" : "WHERE name = ?"}`;
     const reader = this.#file.readRow(sql, name === null ? [] : [name], (row) => ({
@@ -109,6 +107,21 @@ export class StreamReaders {
       state: row.readColumn(2) as Uint8Array,
     }));
     return { kind, reader };
+  }
+
+  #readRetained(wanted: readonly TopicRange[]): StreamReadResponse {
+    const [page, ranges] = [new ChangePage(RETAINED_PAGE), [] as number[]];
+    for (const [nth, { from, to }] of wanted.entries()) {
+      readMessages(
+        this.#file,
+        "_trivet_retained WHERE topic BETWEEN ? AND ? ORDER BY topic",
+        [from, to],
+        page,
+      );
+      while (ranges.length < page.changes.length) ranges.push(nth);
+      if (page.isFull) break;
+    }
+    return { kind: "retained", changes: page.changes, ranges, isCut: page.isFull };
   }
 
   get #agenda(): Agenda {

@@ -158,7 +158,8 @@ export class StreamTable {
 
   /** Returns a page of the messages of all topics, starting at id `from`. */
   history(from: number, limits: PageLimits): KvPage {
-    const page = readMessages(this.#file, "_trivet_stream WHERE id >= ? ORDER BY id", [from], limits);
+    const page = new ChangePage(limits);
+    readMessages(this.#file, "_trivet_stream WHERE id >= ? ORDER BY id", [from], page);
     const { revision, compactedRevision } = this.view;
     return { changes: page.changes, revision: page.cutAfter ?? revision, compactedRevision };
   }
@@ -179,14 +180,13 @@ export class StreamTable {
   }
 }
 
-/** Reads a page of messages. `source` is the SQL after FROM. */
+/** Adds messages to `page` until it is full. `source` is the SQL after FROM. */
 export function readMessages(
   file: DatabaseFile,
   source: string,
   parameters: readonly SqlValue[],
-  limits: PageLimits,
-): ChangePage {
-  const page = new ChangePage(limits);
+  page: ChangePage,
+): void {
   file.read(
     `SELECT id, at, CAST(topic AS BLOB), CAST(payload AS BLOB), details, topic GLOB '${ROWS_TOPIC}*' FROM ${source}`,
     parameters,
@@ -200,5 +200,4 @@ export function readMessages(
       return page.add({ revision: Number(row.readColumn(0)), key: blob(2), event: ownBytes(event) });
     },
   );
-  return page;
 }
