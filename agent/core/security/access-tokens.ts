@@ -2,10 +2,10 @@ import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
 import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import { type Codec, json, list, object, optional, text, uint } from "../../platform/encoding/codec.ts";
+import { isTopicFilter } from "../../platform/text/topic-filter.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../datastore/object-mirror.ts";
 import type { ObjectsService } from "../datastore/objects-service.ts";
-import { isTopicFilter } from "../datastore/topic-filter.ts";
 
 /** Each valid access token is stored as an object of this kind, under the token's name, with an empty namespace and a JSON body. */
 const KIND = "access";

@@ -1,6 +1,6 @@
 import { randomUUID } from "node:crypto";
-import { matchesTopic } from "../../core/datastore/topic-filter.ts";
 import type { NewMessage, Will, WillHolder } from "../../core/store/data/stream.ts";
+import { matchesTopic } from "../../platform/text/topic-filter.ts";
 import { BYTES_PER_PACKET, type Connection } from "./connection.ts";
 import type { ForbiddenTopics } from "./forbidden-topics.ts";
 import { covers, type Grant } from "./logins.ts";

@@ -1,7 +1,6 @@
 import { createHmac, randomBytes } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { LRUCache } from "lru-cache";
-import { matchesTopic } from "../../core/datastore/topic-filter.ts";
 import {
   type AccessTokens,
   DEFAULT_SHARE,
@@ -14,6 +13,7 @@ import {
 import { matchesPassword } from "../../core/security/passwords.ts";
 import type { Account } from "../../core/store/data/stream.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
+import { matchesTopic } from "../../platform/text/topic-filter.ts";
 import { unlessInvalid } from "../../platform/trivet-error.ts";
 import { demand } from "./protocol.ts";
 

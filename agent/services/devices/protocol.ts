@@ -1,5 +1,5 @@
-import { isTopicFilter } from "../../core/datastore/topic-filter.ts";
 import { bool, bytes, optional, struct, text, uint } from "../../platform/encoding/codec.ts";
+import { isTopicFilter } from "../../platform/text/topic-filter.ts";
 
 /** Citations such as [MQTT-3.3.2-2] refer to the MQTT 3.1.1 specification. Those such as [MQTT5-3.3.2-4] refer to MQTT 5.0. */
 

@@ -4,10 +4,10 @@ import {
   type StreamMessage,
   type StreamService,
 } from "../../core/datastore/stream-service.ts";
-import { matchesTopic } from "../../core/datastore/topic-filter.ts";
 import { sizeOf, type TopicRange } from "../../core/store/data/stream.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import { ownBytes } from "../../platform/encoding/codec.ts";
+import { matchesTopic } from "../../platform/text/topic-filter.ts";
 import type { FanOut, Receiver } from "./fan-out.ts";
 import { FilterTree } from "./filter-tree.ts";
 import type { Outlet } from "./outlet.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { isTopicFilter, matchesTopic } from "../../../agent/core/datastore/topic-filter.ts";
+import { isTopicFilter, matchesTopic } from "../../../agent/platform/text/topic-filter.ts";
 import { FilterTree } from "../../../agent/services/devices/filter-tree.ts";
 import { fc } from "../../harness/fast-check.ts";
 

@@ -1,7 +1,7 @@
 import { isUtf8 } from "node:buffer";
+import { isTopicFilter, matchesTopic } from "../../../platform/text/topic-filter.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { StreamMessage } from "../../datastore/stream-service.ts";
-import { isTopicFilter, matchesTopic } from "../../datastore/topic-filter.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import {
   type ApiResponse,

@@ -13,12 +13,12 @@ import {
 } from "../../../core/config/schema.ts";
 import { isWebUrl } from "../../../core/config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../../core/config/settings.ts";
-import { isTopicFilter } from "../../../core/datastore/topic-filter.ts";
 import { isPasswordHash } from "../../../core/security/access-tokens.ts";
 import { parseCertificates } from "../../../core/tls/server-trust.ts";
 import { publicKeyOf } from "../../../platform/crypto/identity-key.ts";
 import { decryptWith, encryptFor, type Purpose } from "../../../platform/crypto/wrapped-key.ts";
 import { isJsonObject } from "../../../platform/encoding/codec.ts";
+import { isTopicFilter } from "../../../platform/text/topic-filter.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { SHA256 } from "../artifact.ts";
 import { parseBrokerUrl } from "../broker-url.ts";

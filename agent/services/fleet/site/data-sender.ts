@@ -1,6 +1,5 @@
 import { isDeepStrictEqual } from "node:util";
 import type { StreamService } from "../../../core/datastore/stream-service.ts";
-import { matchesTopic } from "../../../core/datastore/topic-filter.ts";
 import {
   AUDIT_TOPIC,
   HEAD_OFFICE,
@@ -15,6 +14,7 @@ import { pause, pauseAtMost } from "../../../platform/clock.ts";
 import { list, nullable, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
+import { matchesTopic } from "../../../platform/text/topic-filter.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { SendConfig } from "../document/fleet-document.ts";
 import { type Channel, openReceipt, type Receipt, sealBatch } from "../private-message.ts";
