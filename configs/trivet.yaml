@@ -295,9 +295,10 @@
 # value must be "none". (TRIVET_CAPTURE)
 #capture:
 
-# Size limit of the stream. Above it, the oldest messages are deleted. Messages from devices that
-# still wait to be sent to head office may exceed the limit by half. The leader's value applies. The
-# value must be a whole number of bytes from 1048576 to 8589934592. (TRIVET_STREAM_LIMIT)
+# Size limit of the stream. Above it, the oldest messages are deleted. Row changes that wait for
+# head office may take as much again, and devices' messages for head office half as much. The
+# leader's value applies. The value must be a whole number of bytes from 1048576 to 8589934592.
+# (TRIVET_STREAM_LIMIT)
 #stream-limit: 134217728
 
 # Directory for scheduled backups, ideally on another disk. If not set, scheduled backups are

@@ -61,12 +61,10 @@ function titled(title: string, lines: readonly string[]): readonly string[] {
 }
 
 function streamLines(report: StreamReport): readonly string[] {
-  const { first, last, bytes, unsentBytes, limitBytes, captured, behind } = report;
-  const unsent =
-    unsentBytes > 0
-      ? `, and ${describeBytes(unsentBytes)} that devices have published since the last upload`
-      : "";
-  const size = `${describeBytes(bytes - unsentBytes)} of ${describeBytes(limitBytes)}${unsent}`;
+  const { first, last, bytes, outboxBytes, limitBytes, captured, behind } = report;
+  const outbox =
+    outboxBytes > 0 ? `, and ${describeBytes(outboxBytes)} from devices waiting for head office` : "";
+  const size = `${describeBytes(bytes)} of ${describeBytes(limitBytes)}${outbox}`;
   const summary = `${last === 0 ? "no messages" : `messages ${first} to ${last}`}, ${size}; captures ${captured.join(", ") || "no table"}`;
   return [printable(summary), ...(behind?.lost ? [`${behind.lost} unread messages are gone.`] : [])];
 }

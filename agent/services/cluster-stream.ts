@@ -16,6 +16,7 @@ import { type StreamReport, streamProblems } from "./stream-report.ts";
 
 const POLL_MS = 10_000;
 const TIMEOUT = { timeoutMs: 10_000 };
+const APPLIED = { level: "applied", ...TIMEOUT } as const;
 const BODY_BYTES_MAX = 1024 * 1024;
 
 interface ClusterStreamOptions extends Pick<Context, "scope" | "logger"> {
@@ -68,11 +69,29 @@ export class ClusterStream implements Service {
   /** Null while the stream is unused. The figures may be `POLL_MS` old. */
   status(): StreamReport | null {
     if (this.#state === null) return null;
-    const { compactedRevision: first, revision: last, bytes, unsentBytes, limitBytes, tables } = this.#state;
+    const {
+      compactedRevision: first,
+      revision: last,
+      bytes,
+      unsentBytes,
+      outboxBytes,
+      limitBytes,
+      tables,
+    } = this.#state;
     if (last === 0 && tables.length === 0) return null;
     const captured = tables.flatMap(([, topic]) => topic ?? []);
     const missing = tables.flatMap(([name, topic]) => (topic === null ? name : []));
-    return { first, last, bytes, unsentBytes, limitBytes, captured, missing, behind: this.#behind };
+    return {
+      first,
+      last,
+      bytes,
+      unsentBytes,
+      outboxBytes,
+      limitBytes,
+      captured,
+      missing,
+      behind: this.#behind,
+    };
   }
 
   metrics(text: MetricsText): void {
@@ -107,7 +126,8 @@ export class ClusterStream implements Service {
     // Each command trims only a little, so after the limit is lowered, keep sending commands until the stream fits. Client writes would
     // trim it too, but a full disk would reject them.
     const isTrimmed =
-      state.bytes - state.unsentBytes <= limits.limitBytes || state.compactedRevision === state.revision;
+      Math.max(state.bytes, state.unsentBytes) <= limits.limitBytes ||
+      state.compactedRevision === state.revision;
     if (status().raft.role !== "leader" || (isApplied && isTrimmed)) return;
     await stream.write({ kind: "configure", tables: hasTables ? null : tables, ...limits }, TIMEOUT);
     if (!isApplied) logger.log("info", "Applied the settings for the stream.", { tables, ...limits });
@@ -116,18 +136,28 @@ export class ClusterStream implements Service {
 
   async #refresh(level: "applied" | "linearizable"): Promise<StreamState> {
     const state = await this.#options.stream.state({ level, ...TIMEOUT });
-    this.#behind = (await this.#findBehind(HEAD_OFFICE, state)) ?? (await this.#findBehind(null, state));
+    this.#behind = (await this.#findOfficeBehind(state)) ?? (await this.#findSessionBehind(state));
     this.#state = state;
     return state;
   }
 
-  /** Returns the named reader if its unread messages exceed half the size limit, or else null. A null `name` checks the slowest reader. */
-  async #findBehind(name: string | null, state: StreamState): Promise<StreamReport["behind"]> {
+  /** Returns head office if the unsent messages exceed half the size limit, or else null. */
+  async #findOfficeBehind({
+    unsentBytes,
+    limitBytes,
+    revision,
+  }: StreamState): Promise<StreamReport["behind"]> {
+    const { stream } = this.#options;
+    const reader = unsentBytes > limitBytes / 2 ? await stream.reader(HEAD_OFFICE, APPLIED) : null;
+    if (reader === null) return null;
+    const { deleted } = await stream.own(revision, APPLIED);
+    return { reader: reader.name, lost: Math.max(0, deleted - reader.position) };
+  }
+
+  /** Returns the slowest MQTT session if its unread messages exceed half the size limit, or else null. */
+  async #findSessionBehind(state: StreamState): Promise<StreamReport["behind"]> {
     const { compactedRevision: first, revision: last, bytes, limitBytes } = state;
-    const reader =
-      bytes > limitBytes / 2
-        ? await this.#options.stream.reader(name, { level: "applied", ...TIMEOUT })
-        : null;
+    const reader = bytes > limitBytes / 2 ? await this.#options.stream.reader(null, APPLIED) : null;
     if (reader === null || (bytes * (last - reader.position)) / (last - first + 1) <= limitBytes / 2)
       return null;
     return { reader: reader.name, lost: Math.max(0, first - 1 - reader.position) };

@@ -8,6 +8,7 @@ export interface StreamReport {
   /** See `StreamView`. */
   readonly bytes: number;
   readonly unsentBytes: number;
+  readonly outboxBytes: number;
   readonly limitBytes: number;
   /** The topics of the captured tables. */
   readonly captured: readonly string[];

@@ -1,6 +1,5 @@
 import { BROKER_ID_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/core/bus/topics.ts";
-import { LOST_TOPIC } from "../../agent/core/datastore/stream-service.ts";
-import { AUDIT_TOPIC, ROWS_TOPIC } from "../../agent/core/store/data/stream.ts";
+import { AUDIT_TOPIC, LOST_TOPIC, OUTBOX_TOPIC, ROWS_TOPIC } from "../../agent/core/store/data/stream.ts";
 import { FIGURES_MS, listFigures, Traffic } from "../../agent/services/devices/figures.ts";
 import { DOCUMENT_BYTES_MAX } from "../../agent/services/fleet/document/fleet-document.ts";
 import { PRIVATE_BYTES_MAX } from "../../agent/services/fleet/private-message.ts";
@@ -322,6 +321,11 @@ ${markdownTable(
       code(AUDIT_TOPIC),
       "no",
       "An event of the [audit trail](../security.md#the-audit-trail), as JSON with `event`, `node`, `at` and the event's own fields.",
+    ],
+    [
+      code(`${OUTBOX_TOPIC}TOPIC`),
+      "no",
+      "The copy of a device's message that is [being sent to head office](../devices.md#when-a-site-sends-data-to-head-office).",
     ],
     [
       code(LOST_TOPIC),

@@ -3440,7 +3440,10 @@ components:
           description: The size of all messages.
           type: integer
         unsentBytes:
-          description: The part of `bytes` that devices have published since the last message that head office has confirmed.
+          description: The size of the row changes and the site's other own messages that head office has not confirmed.
+          type: integer
+        outboxBytes:
+          description: The size of the devices' messages that wait for head office.
           type: integer
         limitBytes:
           description: The setting `stream-limit`.
@@ -3475,6 +3478,7 @@ components:
         - last
         - bytes
         - unsentBytes
+        - outboxBytes
         - limitBytes
         - captured
         - missing

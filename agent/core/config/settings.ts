@@ -521,7 +521,7 @@ export const SETTINGS = {
     remote: "live",
     kind: integer({ min: MIB, max: 8 * 1024 * MIB, unit: "bytes" }),
     defaultOf: () => 128 * MIB,
-    doc: "size limit of the stream. Above it, the oldest messages are deleted. Messages from devices that still wait to be sent to head office may exceed the limit by half. The leader's value applies",
+    doc: "size limit of the stream. Above it, the oldest messages are deleted. Row changes that wait for head office may take as much again, and devices' messages for head office half as much. The leader's value applies",
   },
   backupDirectory: {
     name: "backup-dir",

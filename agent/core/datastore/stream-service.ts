@@ -2,6 +2,7 @@ import type {
   Agenda,
   CaptureProgress,
   MessageBody,
+  OwnRange,
   StepResult,
   StreamReader,
   StreamStep,
@@ -37,9 +38,11 @@ export interface RetainedPage {
   readonly isCut: boolean;
 }
 
-/** The topic of the placeholder that a reader gets in place of lost messages. `describeLoss` creates its payload. */
-export const LOST_TOPIC = "$lost";
+export interface OwnPage extends OwnRange {
+  readonly messages: readonly StreamMessage[];
+}
 
+/** Returns the payload of the `LOST_TOPIC` message that a reader gets in place of these ids. */
 export function describeLoss(first: number, last: number): string {
   return JSON.stringify({ first, last, count: last - first + 1 });
 }
@@ -60,6 +63,8 @@ export interface StreamService {
   reader(name: string | null, options: ObjectReadOptions): Promise<StreamReader | null>;
   /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
   retained(ranges: readonly TopicRange[], options: ObjectReadOptions): Promise<RetainedPage>;
+  /** See `StreamReadRequest`. Rejects like `SqlService.query`. */
+  own(after: number, options: ObjectReadOptions): Promise<OwnPage>;
   /**
    * Returns the messages that follow the id `after`, and waits up to `waitMs` if there are none. No state is kept between calls, so a slow
    * reader costs nothing. Rejects with `not-serving` or `stopping` if this node cannot serve the read: continue on another node.

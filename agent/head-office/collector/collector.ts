@@ -1,7 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { LOST_TOPIC } from "../../core/datastore/stream-service.ts";
 import { createProblem } from "../../core/status/problems.ts";
+import { LOST_TOPIC } from "../../core/store/data/stream.ts";
 import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
 import { publicKeyOf } from "../../platform/crypto/identity-key.ts";

@@ -1,4 +1,4 @@
-import { LOST_TOPIC } from "../../core/datastore/stream-service.ts";
+import { LOST_TOPIC } from "../../core/store/data/stream.ts";
 import { asciiLowerCase, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
@@ -250,7 +250,8 @@ function toCells({ id, at, topic, text, hex = "" }: SentMessage): Cells {
 }
 
 function describeLoss({ text }: SentMessage): string {
-  const lost = parseJsonObject(text ?? "")?.["count"];
+  const { count: lost, token } = parseJsonObject(text ?? "") ?? {};
   const what = count(typeof lost === "number" ? lost : 0, "message");
+  if (token !== undefined) return `Lost ${what} from devices, because too many were waiting to be sent.`;
   return `Lost ${what}. Rows that the site still has come again in a snapshot. Rows that it has inserted and deleted since are lost, and so is a deleted row whose key it has used again.`;
 }

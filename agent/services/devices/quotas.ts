@@ -13,7 +13,10 @@ type Paced = keyof typeof PACES;
 type Limit = Quota | BoxQuota | Paced;
 
 const DESCRIPTIONS: Readonly<Record<Limit, readonly [what: string, remedy: string]>> = {
-  unsent: ["messages that wait for head office", "check the uplink, or raise stream-limit"],
+  outbox: [
+    "messages that wait for head office",
+    "the oldest are dropped, and reach only the site's own subscribers; check the uplink and the collector, or raise stream-limit",
+  ],
   retained: ["retained messages", "remove some, or raise device-retained"],
   readers: ["sessions", "old ones are being evicted; raise device-sessions"],
   states: ["filters in stored sessions", "remove some sessions"],

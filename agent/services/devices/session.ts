@@ -242,12 +242,19 @@ export class Session implements Writer {
       // Keep trying, because only a save tells a connection that it has lost its session.
       if (savesReader && outcome === null && this.#lifeMs === null) this.save();
       if (result instanceof Error) this.#onError(changes, result);
-      else if (result.exceeded !== null) this.#onRefused(changes, result.exceeded);
-      else if (outcome === "fenced") this.#fail(takenOver());
-      else for (const { onStored } of changes) onStored?.();
+      else this.#onResult(changes, result);
       this.#options.onProgress(0);
     };
     return { step: { kind: "commit", reader, messages, account: this.account }, settle };
+  }
+
+  #onResult(changes: readonly Change[], { outcome, exceeded }: StepResult): void {
+    if (exceeded !== null && outcome === "refused") this.#onRefused(changes, exceeded);
+    else if (outcome === "fenced") this.#fail(takenOver());
+    else {
+      if (exceeded !== null) this.#context.quotas.report(this.account, exceeded);
+      for (const { onStored } of changes) onStored?.();
+    }
   }
 
   #onError(changes: readonly Change[], error: Error): void {
@@ -259,8 +266,7 @@ export class Session implements Writer {
   #onRefused(changes: readonly Change[], exceeded: Exceeded): void {
     const error = this.#context.quotas.report(this.account, exceeded);
     const isAtFault = ({ message }: Change): boolean =>
-      message !== undefined &&
-      (exceeded.quota === "unsent" || (message.isRetained && message.payload.length > 0));
+      message?.isRetained === true && message.payload.length > 0;
     const later = this.#queue;
     this.#queue = [];
     this.#queuedBytes = 0;

@@ -1,10 +1,5 @@
-import {
-  describeLoss,
-  LOST_TOPIC,
-  type StreamMessage,
-  type StreamService,
-} from "../../core/datastore/stream-service.ts";
-import { sizeOf, type TopicRange } from "../../core/store/data/stream.ts";
+import { describeLoss, type StreamMessage, type StreamService } from "../../core/datastore/stream-service.ts";
+import { LOST_TOPIC, sizeOf, type TopicRange } from "../../core/store/data/stream.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import { ownBytes } from "../../platform/encoding/codec.ts";
 import { matchesTopic } from "../../platform/text/topic-filter.ts";

@@ -235,8 +235,9 @@ const STREAM = named(
     last: integer("The id of the newest message."),
     bytes: integer("The size of all messages."),
     unsentBytes: integer(
-      "The part of `bytes` that devices have published since the last message that head office has confirmed.",
+      "The size of the row changes and the site's other own messages that head office has not confirmed.",
     ),
+    outboxBytes: integer("The size of the devices' messages that wait for head office."),
     limitBytes: integer("The setting `stream-limit`."),
     captured: texts("The topics of the captured tables."),
     missing: texts("The tables that should be captured, but do not exist or have no primary key."),

@@ -138,35 +138,58 @@ t.test("one token has only its share, while a till sells and head office counts"
     });
   });
 
-  let alarms = 0;
-  await t.test("its messages for head office", async (t) => {
-    const answers = new Set<number>();
-    // These are three times the stream's limit, and do not compress.
-    const flood = async (): Promise<void> => {
-      const [fridge] = await enter(fridges);
-      for (let nth = 0; nth < 60; nth++) {
-        const { reasonCode } = Object(await fridge.publish("fridge/1/alarm", randomBytes(25_000)));
-        answers.add(reasonCode);
-        alarms += Number(reasonCode === 0);
-      }
-    };
-    await Promise.all(Array.from({ length: 8 }, flood));
-    t.strictSame([...answers], [0, QUOTA_EXCEEDED]);
-    await t.resolves((await connectDevice(t, port, kitchen)).publishAsync("order/2", "tea", { qos: 1 }));
-    await untilNamed("fridges", "messages that wait for head office");
+  await company.collector.kill();
+  const publishAll = async (login: object, topic: string, count: number): Promise<readonly number[]> => {
+    const [[device], codes] = [await enter(login), new Set<number>()];
+    for (let nth = 0; nth < count; nth++)
+      codes.add(Object(await device.publish(topic, randomBytes(25_000))).reasonCode);
+    device.socket.destroy();
+    return [...codes];
+  };
+  const isFull = async () =>
+    /messages that wait for head office/.test(JSON.stringify(await shop.box.status()));
+
+  await t.test("without a collector, messages that stay at the site are never refused", async (t) => {
+    // These exceed the stream's limit, and must not push out the sales.
+    const codes = await Promise.all(Array.from({ length: 4 }, () => publishAll(kitchen, "order/2", 50)));
+    t.strictSame(codes.flat(), [0, 0, 0, 0]);
+    t.notOk(await isFull());
+  });
+
+  const ALARMS = 60;
+  await t.test("a full backlog for head office stops nothing at the site", async (t) => {
+    t.strictSame(await publishAll(fridges, "fridge/1/alarm", ALARMS), [0]);
+    const [topic, retained] = ["fridge/2/alarm", { qos: 1, retain: true } as const];
+    const watcher = await connectDevice(t, port);
+    await watcher.subscribeAsync(topic, { qos: 1 });
+    const [fridge] = await enter(fridges, { will: { topic, payload: Buffer.from("offline"), ...retained } });
+    t.match(await fridge.publish(topic, "online", retained), { reasonCode: 0 });
+    fridge.socket.destroy();
+    await until("the will", DEADLINE_MS, async () => watcher.inbox[1] ?? null);
+    t.strictSame(watcher.inbox, [`${topic}=online`, `${topic}=offline`]);
+    const [later] = await enter({});
+    await later.subscribe(topic);
+    t.strictSame(await later.receive(), [`${topic}=offline`]);
+    await untilNamed("fridges", "messages that wait for head office: the oldest are dropped");
     await office.until("fleet status 0421", /the token fridges have used up its share of messages/);
   });
 
   isOpen = false;
   await selling;
-  await company.untilRows("0421", "SELECT sum(cents) FROM sale", `${sold}`);
-  t.strictSame(
-    await company.rows(
-      "SELECT topic, count(*) FROM trivet_message WHERE topic IN ('fridge/1/alarm', '$lost') GROUP BY topic",
-    ),
-    [`fridge/1/alarm ${alarms}`],
-    `head office has all ${sold} sales, and each alarm that was acknowledged`,
+  await shop.sell(1, 1);
+  company.collector.start();
+  await company.untilRows("0421", "SELECT sum(cents) FROM sale", `${sold + 1}`);
+  const of = (topic: string) => `FROM trivet_message WHERE topic = '${topic}'`;
+  await company.untilRows("0421", `SELECT count(*) ${of("fridge/2/alarm")}`, "2");
+  const [arrived, lost, overtaken] = await Promise.all(
+    [
+      `SELECT count(*) ${of("fridge/1/alarm")}`,
+      `SELECT sum(payload ->> 'count') ${of("$lost")}`,
+      `SELECT count(*) ${of("fridge/1/alarm")} AND id > (SELECT max(id) ${of("$rows/sale")})`,
+    ].map(async (sql) => Number(await company.rows(sql))),
   );
-  const [fridge] = await enter(fridges);
-  t.match(await fridge.publish("fridge/1/alarm", "warm"), { reasonCode: 0 }, "the token can publish again");
+  t.equal(Number(arrived) + Number(lost), ALARMS, "each alarm has arrived, or is counted as lost");
+  t.strictSame(await company.rows(`SELECT DISTINCT payload ->> 'token' ${of("$lost")}`), ["fridges"]);
+  t.ok(Number(overtaken) > 10, `the last sale has overtaken ${overtaken} of ${arrived} alarms`);
+  await office.until("fleet status 0421", new RegExp(`lost +${lost} `));
 });

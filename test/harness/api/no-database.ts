@@ -15,6 +15,7 @@ export const noDatabase: Pick<RouteContext, "database" | "scratch" | "stream"> =
     agenda: none,
     reader: none,
     retained: none,
+    own: none,
   },
   database: { backUp: none, openSnapshot: none, vacuum: none, load: none },
   scratch: { nextPath: none, take: none, write: none, read: none, remove: none },

@@ -1,3 +1,4 @@
+import assert from "node:assert/strict";
 import { t } from "tap";
 import { READER_BYTES_MAX, STREAM_AGE_MS, STREAM_LIMITS } from "../../../agent/core/store/data/limits.ts";
 import {
@@ -57,6 +58,7 @@ const open = (name: string, lifeMs: number | null = null): StreamStep => ({
   position: 0,
   lifeMs,
 });
+const openOffice = (...topics: readonly string[]) => ({ ...open(HEAD_OFFICE), topics }) as StreamStep;
 const confirm = (
   name: string,
   owner: number,
@@ -67,6 +69,13 @@ const confirm = (
   reader: { name, owner, position, lifeMs: null },
   messages,
 });
+
+/** Returns the ids of the site's own messages after the id `after`, and the newest such id that was deleted. */
+async function ownAfter(node: StoreNode, after: number): Promise<{ ids: number[]; deleted: number }> {
+  const { changes, last, deleted } = await node.store.readState({ kind: "own", after }, READ);
+  const rest = last < node.store.stream.revision ? (await ownAfter(node, last)).ids : [];
+  return { ids: [...changes.map(({ revision }) => revision), ...rest], deleted };
+}
 
 t.test("only the newest owner can write a reader, or publish for it", async (t) => {
   const node = await capturing(t, ["SELECT 1"]);
@@ -142,54 +151,106 @@ t.test("no device's message pushes an unsent sale out of the stream", async (t) 
   const property = fc.asyncProperty(fc.array(action, { minLength: 60, maxLength: 60 }), async (actions) => {
     const node = await capturing(t, ["SELECT 1"]);
     await configure(node, { limitBytes });
-    await step(node, 0, open(HEAD_OFFICE));
-    /** The messages by id, each with its size in the stream. */
-    const all: { readonly isSale: boolean; readonly bytes: number }[] = [];
+    await step(node, 0, openOffice("d"));
+    /** The size of each message by id, or 0 for a device's message. */
+    const sales: number[] = [];
     let position = 0;
-    const unsent = (isSale: boolean): number =>
-      all
-        .slice(Math.max(position, node.store.stream.compactedRevision - 1))
-        .reduce((sum, each) => sum + (each.isSale === isSale ? each.bytes : 0), 0);
+    const sum = (sizes: readonly number[]): number => sizes.reduce((total, size) => total + size, 0);
+    let deleted = 0;
     for (const each of actions) {
-      const first = node.store.stream.compactedRevision;
-      const salesBefore = unsent(true);
-      let added = 0;
       if ("restarts" in each) await node.reopen();
       else if ("confirmed" in each) {
-        position = Math.round(each.confirmed * all.length);
+        position = Math.round(each.confirmed * sales.length);
         await step(node, 0, confirm(HEAD_OFFICE, 1, position));
       } else if ("saleBytes" in each) {
-        added = each.saleBytes + 21;
-        all.push({ isSale: true, bytes: added });
+        sales.push(each.saleBytes + 21);
         await step(node, 0, publish(message("s", each.saleBytes)));
-      } else if ((await step(node, 0, as(each.account, publish(message("d", each.bytes))))) === "done")
-        all.push({ isSale: false, bytes: each.bytes + 21 + each.account.name.length });
-      const { unsentBytes, bytes, compactedRevision } = node.store.stream;
-      const hasLost = compactedRevision > Math.max(first, position + 1);
-      if (hasLost && salesBefore + added <= limitBytes && !("confirmed" in each))
-        throw new Error("a message was displaced");
-      if (unsentBytes !== unsent(false))
-        throw new Error(`${unsentBytes} unsent bytes instead of ${unsent(false)}`);
-      if (bytes > 1.5 * limitBytes + 100_000) throw new Error(`the stream has ${bytes} bytes`);
+      } else {
+        sales.push(0);
+        assert.match(await step(node, 0, as(each.account, publish(message("d", each.bytes)))), /^done/);
+      }
+      const { unsentBytes, outboxBytes, bytes, compactedRevision, revision } = node.store.stream;
+      const [from, own] = [Math.max(position, deleted), await ownAfter(node, position)];
+      if (own.deleted > from) assert.ok(sum(sales.slice(from)) > limitBytes, "a sale was displaced");
+      deleted = own.deleted;
+      const kept = sales.flatMap((size, nth) =>
+        size > 0 && nth >= Math.max(position, deleted) ? nth + 1 : [],
+      );
+      assert.deepEqual(own.ids, kept);
+      assert.equal(unsentBytes, sum(sales.slice(Math.max(position, deleted))));
+      assert.ok(Math.max(bytes, unsentBytes, 2 * outboxBytes) <= limitBytes);
+      const count = revision && revision - compactedRevision + 1;
+      assert.equal((await messagesOf(node)).length, count, "the other readers see no gaps");
     }
   });
-  await t.resolves(fc.assert(property, { numRuns: 3 }));
+  await t.resolves(fc.assert(property, { numRuns: 3, endOnFailure: true }));
 });
 
-t.test("each token has a share of the unsent messages, until head office confirms them", async (t) => {
+t.test(
+  "the outbox takes only the topics that are sent, and drops a token's oldest when it is full",
+  async (t) => {
+    const node = await capturing(t, ["SELECT 1"]);
+    const send = (account: Account, topic: string, bytes = 4_000) =>
+      step(node, 0, as(account, publish(message(topic, bytes))));
+    const forward = async (bytes: number) => {
+      const { revision } = node.store.stream;
+      await step(node, 0, { kind: "forward", bytes });
+      return (await messagesOf(node, revision)).map(
+        ({ topic, payload }) => topic + payload.replace(/^x+$/, ""),
+      );
+    };
+    await configure(node, { limitBytes: 80_000 });
+    await send(FRIDGE, "d/early");
+    await step(node, 0, openOffice("d/#"));
+    await send(KITCHEN, "order");
+    t.equal(node.store.stream.outboxBytes, 0);
+    t.strictSame(
+      [
+        await send(FRIDGE, "d/1"),
+        await send(FRIDGE, "d/2"),
+        await send(FRIDGE, "d/3"),
+        await send(KITCHEN, "d/4", 1),
+      ],
+      ["done", "done", "done own outbox", "done"],
+    );
+    await node.reopen();
+    t.strictSame(
+      await forward(100),
+      ['$outbox/$lost{"token":"fridge","count":1}', "$outbox/d/2", "$outbox/d/4"],
+      "the token with the smaller backlog does not wait for the other",
+    );
+    t.equal(await send(ANYONE, "d/5", 30_000), "done");
+    t.equal(await send(KITCHEN, "d/6", 9_000), "done all outbox");
+    t.strictSame(await forward(20_000), [
+      '$outbox/$lost{"token":"","count":1}',
+      "$outbox/d/3",
+      "$outbox/d/6",
+    ]);
+    await send(FRIDGE, "d/7");
+    await step(node, 0, { kind: "open", name: HEAD_OFFICE, isFresh: true, position: 0, lifeMs: 0 });
+    t.match(node.store.stream, { outboxBytes: 0, unsentBytes: 0 }, "a site that stops sending keeps nothing");
+    t.strictSame(await forward(20_000), []);
+  },
+);
+
+t.test("a will that cannot be retained is still published, and removes the old value", async (t) => {
   const node = await capturing(t, ["SELECT 1"]);
-  const send = (account: Account, bytes: number) => step(node, 0, as(account, publish(message("t", bytes))));
-  await configure(node, { limitBytes: 80_000 });
-  t.equal(
-    [await send(FRIDGE, 20_000), await send(FRIDGE, 1)].join(),
-    "done,done",
-    "nothing is unsent without head office",
+  const holder = { broker: "A", connection: 1 };
+  const will = { ...holder, message: message("state", 2_000, true), graceMs: 0 };
+  await configure(node, { retainedBytesMax: 4_000 });
+  await step(
+    node,
+    0,
+    { kind: "open", name: "screen", isFresh: true, position: 0, lifeMs: WEEK_MS, account: KITCHEN, will },
+    as(KITCHEN, publish(message("state", 1, true))),
+    { kind: "release", name: "screen", afterMs: 0, ...holder },
   );
-  await step(node, 0, open(HEAD_OFFICE));
-  t.equal(await send(FRIDGE, 1), "refused own unsent");
-  t.equal([await send(ANYONE, 20_000), await send(KITCHEN, 1)].join(), "done,refused all unsent");
-  await step(node, 0, confirm(HEAD_OFFICE, 1, 1));
-  t.equal([await send(FRIDGE, 1), await send(KITCHEN, 1)].join(), "done,done");
+  t.strictSame(
+    (await messagesOf(node)).map(({ payload }) => payload.length),
+    [1, 2_000],
+  );
+  const ranges = [{ from: "state", to: "state" }];
+  t.strictSame((await node.store.readState({ kind: "retained", ranges }, READ)).changes, []);
 });
 
 t.test("retained messages have a limit, and can always be replaced or removed", async (t) => {

@@ -332,6 +332,7 @@ t.test("the stream is trimmed by size and by age", async (t) => {
     t.strictSame(node.store.stream, {
       ...STREAM_LIMITS,
       unsentBytes: 0,
+      outboxBytes: 0,
       revision: messages.at(-1)?.id,
       compactedRevision: messages[0]?.id,
       bytes,

@@ -263,6 +263,7 @@ export class ModelStore implements Store {
         compactedRevision: stream[0]?.[0] ?? 0,
         bytes: 0,
         unsentBytes: 0,
+        outboxBytes: 0,
         ...STREAM_LIMITS,
       },
     };

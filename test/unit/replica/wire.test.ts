@@ -126,7 +126,7 @@ pin("results", APPLIED, [
       { kind: "session", id: 3 },
       { kind: "objects", revision: 4, uids: ["u"] },
       { kind: "kv", revision: 5, response: data },
-      { kind: "step", outcome: "refused", owner: 6, exceeded: { quota: "unsent", isShare: true } },
+      { kind: "step", outcome: "refused", owner: 6, exceeded: { quota: "outbox", isShare: true } },
     ],
   },
   {

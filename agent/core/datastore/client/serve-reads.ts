@@ -65,6 +65,7 @@ export const READ_REQUEST = struct<ReadRequest>({
     retained: { ranges: list(struct({ from: text, to: text })) },
     progress: {},
     agenda: {},
+    own: { after: uint },
   }),
 });
 

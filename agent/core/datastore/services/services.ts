@@ -219,6 +219,10 @@ function clusterStream(datastore: Datastore, clock: Clock): StreamService {
         isCut,
       };
     },
+    async own(after, options) {
+      const { changes, last, deleted } = await datastore.read({ kind: "own", after }, at(options));
+      return { messages: changes.map(toMessage), last, deleted };
+    },
     async read({ after, waitMs, signal }) {
       const all = { space: "stream", range: ALL_KEYS } as const;
       const page = await datastore.watch(all, after + 1, { deadline: within(waitMs), signal });

@@ -225,6 +225,7 @@ export class StateMachine {
   readState(request: StateRequest): StateResponse {
     if (request.kind === "history" && request.space === "stream")
       return { kind: request.kind, ...this.app.stream.history(request.revision, request.limits) };
+    if (request.kind === "own") return { kind: request.kind, ...this.app.stream.own(request.after) };
     if (request.kind === "progress") return { kind: request.kind, ...this.app.progress };
     if (request.kind === "reader" || request.kind === "retained" || request.kind === "agenda")
       return this.app.readers.read(request);

@@ -40,6 +40,7 @@ const STEP = union<StreamStep>({
     account: optional(ACCOUNT),
     brokers: optional(list(text)),
     will: optional(struct<Will>({ ...HOLDER, message: NEW_MESSAGE, graceMs: uint })),
+    topics: optional(list(text)),
   },
   commit: {
     reader: nullable(struct<ReaderUpdate>({ owner: uint, ...READER, isAbsent: optional(bool) })),
@@ -48,6 +49,7 @@ const STEP = union<StreamStep>({
   },
   release: { name: text, afterMs: nullable(uint), ...HOLDER },
   sweep: { brokers: list(text), revoked: list(text) },
+  forward: { bytes: uint },
 });
 
 export const STREAM_REQUEST = union<StreamRequest>({

@@ -20,11 +20,15 @@ export const MESSAGE_BODY = struct<MessageBody>({ atMs: uint, payload: bytes, de
 export const ROWS_TOPIC = "$rows/";
 /** The topic of the agents' audit events. Devices cannot publish on it. */
 export const AUDIT_TOPIC = "$audit";
+/** A device's message for head office gets this before its topic when it moves from the outbox to the stream. See `Outbox`. */
+export const OUTBOX_TOPIC = "$outbox/";
+/** The topic of a placeholder for lost messages. Its payload is JSON with their `count`. */
+export const LOST_TOPIC = "$lost";
 /** The name of the reader that sends data to head office. */
 export const HEAD_OFFICE = "head office";
 
 export interface StreamLimits {
-  /** The size limit of the messages. The devices' unsent messages do not count, and may take half as much again. */
+  /** The limit on `StreamView.bytes`, and separately on `unsentBytes`. The outbox may take half as much. */
   readonly limitBytes: number;
   readonly retainedBytesMax: number;
   readonly readersMax: number;
@@ -32,10 +36,12 @@ export interface StreamLimits {
 
 /** `revision` is the id of the newest message, and `compactedRevision` that of the oldest. Both are 0 until the first message. */
 export interface StreamView extends SpaceView, StreamLimits {
-  /** The size of all messages. */
+  /** The size of these messages. */
   readonly bytes: number;
-  /** The part of `bytes` that devices have published since the last message that head office has confirmed. */
+  /** The size of the site's own messages that head office has not confirmed. Some may be older than `compactedRevision`. */
   readonly unsentBytes: number;
+  /** The size of the devices' messages that wait in the outbox. */
+  readonly outboxBytes: number;
 }
 
 export interface StreamPosition {
@@ -97,8 +103,8 @@ export interface Account {
   readonly share: number;
 }
 
-/** What the store limits for each account: the bytes of its unsent and retained messages, its readers, and the bytes of their states. */
-export const QUOTAS = ["unsent", "retained", "readers", "states"] as const;
+/** What the store limits for each account: the bytes of its messages in the outbox and of its retained ones, its readers, and the bytes of their states. */
+export const QUOTAS = ["outbox", "retained", "readers", "states"] as const;
 export type Quota = (typeof QUOTAS)[number];
 
 export interface Exceeded<Name = Quota> {
@@ -157,6 +163,8 @@ export type StreamStep =
       readonly will?: Will | undefined;
       /** The brokers that are running. If one of them still holds the previous owner's will, the outcome is `held`. */
       readonly brokers?: readonly string[] | undefined;
+      /** For `HEAD_OFFICE`, the topic filters that select the devices' messages for the outbox. Without any, the outbox is emptied. */
+      readonly topics?: readonly string[] | undefined;
     } & Omit<ReaderUpdate, "owner" | "isAbsent">)
   /** Appends the messages and updates the reader, if there is one. Either both happen, or neither. */
   | {
@@ -171,7 +179,9 @@ export type StreamStep =
    * Does what `Agenda` lists. The wills of brokers other than `brokers` fall due after their grace period, unless the broker returns. Due
    * wills are published, and expired retained messages are deleted. So are the wills and retained messages of the `revoked` accounts.
    */
-  | { readonly kind: "sweep"; readonly brokers: readonly string[]; readonly revoked: readonly string[] };
+  | { readonly kind: "sweep"; readonly brokers: readonly string[]; readonly revoked: readonly string[] }
+  /** Moves about this many bytes of messages from the outbox to the stream. */
+  | { readonly kind: "forward"; readonly bytes: number };
 
 /** Tells when a `sweep` is needed. */
 export interface Agenda {
@@ -206,7 +216,7 @@ export interface StepResult {
   readonly outcome: (typeof STEP_OUTCOMES)[number];
   /** For an `open` step, the reader's owner: the caller, unless the outcome is `held`. See `ReaderUpdate.owner`. */
   readonly owner: number;
-  /** The limit because of which a `commit` was refused, or an `open` has evicted a reader. */
+  /** The limit because of which a `commit` was refused or has dropped messages from the outbox, or an `open` has evicted a reader. */
   readonly exceeded: Exceeded | null;
 }
 
@@ -219,12 +229,22 @@ export interface TopicRange {
 export type StreamReadRequest =
   | { readonly kind: "progress" }
   | { readonly kind: "agenda" }
-  /** If `name` is null, returns the reader that is furthest behind. */
+  /** Returns a page of the messages after the id `after` that no device has published. Only these can go to head office. */
+  | { readonly kind: "own"; readonly after: number }
+  /** If `name` is null, returns the MQTT session that is furthest behind. */
   | { readonly kind: "reader"; readonly name: string | null }
   /** Returns a page of the retained messages, range by range, and within a range in the order of their topics. */
   | { readonly kind: "retained"; readonly ranges: readonly TopicRange[] };
 
+export interface OwnRange {
+  /** The page covers the ids up to this one. */
+  readonly last: number;
+  /** The id of the newest of the site's own messages that has been deleted, or 0. */
+  readonly deleted: number;
+}
+
 export type StreamReadResponse =
+  | ({ readonly kind: "own"; readonly changes: readonly KvChange[] } & OwnRange)
   | ({ readonly kind: "progress" } & CaptureProgress)
   | ({ readonly kind: "agenda" } & Agenda)
   | { readonly kind: "reader"; readonly reader: StreamReader | null }

@@ -31,18 +31,35 @@ export class DeviceMessages {
     return this.#dueMs;
   }
 
-  /** Publishes all messages and returns null, or publishes none and returns the limit that they would exceed. */
+  /** Returns the limit that the retained ones among `messages` would exceed, or null. */
+  check(messages: readonly NewMessage[], account: Account): Exceeded | null {
+    const newest = new Map(messages.filter(({ isRetained }) => isRetained).map((each) => [each.topic, each]));
+    const replaced = `SELECT ${SIZE} FROM _trivet_retained WHERE topic = ? AND account = ?`;
+    let added = 0;
+    for (const [topic, message] of newest) {
+      if (message.payload.length > 0) added += sizeOf(message, account.name);
+      added -= this.#file.readNumber(replaced, [topic, account.name]) ?? 0;
+    }
+    return this.retained.check(account, added, this.#stream.view.retainedBytesMax);
+  }
+
+  /** Publishes messages that have passed `check`. Returns the limit for which the outbox has dropped older ones, or null. */
   publish(messages: readonly NewMessage[], account: Account | undefined, timeMs: number): Exceeded | null {
-    if (account !== undefined && messages.length > 0) {
-      const exceeded = this.#stream.checkUnsent(account) ?? this.#checkRetained(messages, account);
-      if (exceeded !== null) return exceeded;
-    }
-    const name = account?.name ?? null;
+    const [stream, name] = [this.#stream, account?.name ?? null];
+    let exceeded: Exceeded | null = null;
     for (const message of messages) {
-      this.#stream.publish(message, name, timeMs);
+      stream.publish(message, name, timeMs);
       if (message.isRetained) this.#retain(message, name, timeMs);
+      if (account) exceeded = stream.outbox.offer(message, account, stream.view.limitBytes / 2) ?? exceeded;
     }
-    return null;
+    return exceeded;
+  }
+
+  /** Nobody can repeat a will. So if there is no room to retain it, it is still published, and the value that it contradicts is removed. */
+  publishWill(will: NewMessage, account: Account, timeMs: number): void {
+    const fits = this.check([will], account) === null;
+    if (!fits) this.#delete("topic = ?", will.topic);
+    this.publish([fits ? will : { ...will, isRetained: false }], account, timeMs);
   }
 
   sweep(revoked: readonly string[], timeMs: number): void {
@@ -52,17 +69,6 @@ export class DeviceMessages {
     if (this.dueMs > timeMs) return;
     this.#delete(some("expires <= ?"), timeMs);
     this.#dueMs = null;
-  }
-
-  #checkRetained(messages: readonly NewMessage[], account: Account): Exceeded | null {
-    const newest = new Map(messages.filter(({ isRetained }) => isRetained).map((each) => [each.topic, each]));
-    const replaced = `SELECT ${SIZE} FROM _trivet_retained WHERE topic = ? AND account = ?`;
-    let added = 0;
-    for (const [topic, message] of newest) {
-      if (message.payload.length > 0) added += sizeOf(message, account.name);
-      added -= this.#file.readNumber(replaced, [topic, account.name]) ?? 0;
-    }
-    return this.retained.check(account, added, this.#stream.view.retainedBytesMax);
   }
 
   #retain(message: NewMessage, account: string | null, timeMs: number): void {

@@ -64,6 +64,9 @@ export class StreamReaders {
       case "release":
         this.#wills.release(step, timeMs);
         return DONE;
+      case "forward":
+        this.#stream.outbox.forward(step.bytes, timeMs);
+        return DONE;
       case "sweep":
         this.#messages.sweep(step.revoked, timeMs);
         // Fence the connection. It may be alive on a box that was cut off, and must then start again so that its client undoes the will.
@@ -95,13 +98,13 @@ export class StreamReaders {
     this.#wills.moveDues(ms);
   }
 
-  read(request: Exclude<StreamReadRequest, { readonly kind: "progress" }>): StreamReadResponse {
+  read(request: Exclude<StreamReadRequest, { readonly kind: "progress" | "own" }>): StreamReadResponse {
     const { kind } = request;
     if (kind === "agenda") return { kind, ...this.#agenda };
     if (kind === "retained") return this.#readRetained(request.ranges);
     const { name } = request;
-    const sql = `SELECT name, position, state FROM _trivet_readers ${name === null ? "ORDER BY position, name LIMIT 1" : "WHERE name = ?"}`;
-    const reader = this.#file.readRow(sql, name === null ? [] : [name], (row) => ({
+    const sql = `SELECT name, position, state FROM _trivet_readers WHERE ${name === null ? "name <> ? ORDER BY position, name LIMIT 1" : "name = ?"}`;
+    const reader = this.#file.readRow(sql, [name ?? HEAD_OFFICE], (row) => ({
       name: String(row.readColumn(0)),
       position: Number(row.readColumn(1)),
       state: row.readColumn(2) as Uint8Array,
@@ -154,6 +157,7 @@ export class StreamReaders {
       if (!isKnown) this.#charge(account?.name ?? null, 1, chargedBytesOf(state));
       if (account && will) this.#wills.add(name, owner, will, account);
     }
+    if (name === HEAD_OFFICE) this.#stream.outbox.select(step.topics ?? []);
     this.#onChanged(name);
     return { outcome: isKnown ? "resumed" : "done", owner, exceeded };
   }
@@ -177,9 +181,10 @@ export class StreamReaders {
     const payer = account && { ...account, name: stored?.account ?? account.name };
     const exceeded =
       (payer && this.#states.check(payer, growth, READER_BYTES_MAX)) ??
-      this.#messages.publish(messages, account, timeMs);
-    if (exceeded !== null) return { ...DONE, outcome: "refused", exceeded };
-    if (reader === null || stored === null) return DONE;
+      (account && this.#messages.check(messages, account));
+    if (exceeded) return { ...DONE, outcome: "refused", exceeded };
+    const result = { ...DONE, exceeded: this.#messages.publish(messages, account, timeMs) };
+    if (reader === null || stored === null) return result;
     const { name, position, lifeMs, state = null, isAbsent } = reader;
     if (lifeMs === 0) this.#remove("name = ?", name);
     else {
@@ -190,7 +195,7 @@ export class StreamReaders {
       this.#charge(stored.account, 0, growth);
     }
     this.#onChanged(name);
-    return DONE;
+    return result;
   }
 
   #find(name: string) {

@@ -1,19 +1,19 @@
 import { ownBytes } from "../../../platform/encoding/codec.ts";
-import { ChangePage, type KvPage, type PageLimits } from "../data/kv.ts";
+import { ChangePage, type KvChange, type KvPage, type PageLimits } from "../data/kv.ts";
 import { STREAM_AGE_MS, STREAM_LIMITS } from "../data/limits.ts";
 import { hexInvalidText } from "../data/row-change.ts";
 import {
-  type Account,
-  type Exceeded,
   MESSAGE_BODY,
   type NewMessage,
+  type OwnRange,
   ROWS_TOPIC,
   type StreamLimits,
   type StreamView,
 } from "../data/stream.ts";
 import type { SqlValue } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
-import { USAGE_SCHEMA, Usage } from "./usage.ts";
+import { OUTBOX_SCHEMA, Outbox } from "./outbox.ts";
+import { USAGE_SCHEMA } from "./usage.ts";
 
 /**
  * `at` is in milliseconds since 1970. Triggers rely on its default, because SQLite's clock shows the log entry's time while they run.
@@ -21,8 +21,9 @@ import { USAGE_SCHEMA, Usage } from "./usage.ts";
  */
 export const STREAM_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), account TEXT, topic TEXT NOT NULL, payload ANY NOT NULL, details BLOB NOT NULL DEFAULT x'') STRICT",
-  "INSERT INTO _trivet_meta VALUES ('stream_bytes', 0) ON CONFLICT DO NOTHING",
+  "INSERT INTO _trivet_meta VALUES ('stream_bytes', 0), ('stream_first', 0), ('stream_unsent', 0), ('stream_deleted', 0) ON CONFLICT DO NOTHING",
   USAGE_SCHEMA,
+  OUTBOX_SCHEMA,
 ] as const;
 
 // The next three constants affect the replicated data, so they must never change.
@@ -34,7 +35,12 @@ const SLACK = { ms: 60_000, bytes: 16 * 1024 };
 /** A command trims at most the bytes that it appended plus this many, so that no write waits for a large backlog to be deleted. */
 const TRIM_BYTES_MAX = 256 * 1024;
 
-const COUNT_APPENDED = `SELECT total(${SIZE}), max(id) FROM _trivet_stream WHERE id > ?`;
+const IS_OWN = "account IS NULL";
+const COUNT_APPENDED = `SELECT total(${SIZE}), total(iif(${IS_OWN}, ${SIZE}, 0)), max(id) FROM _trivet_stream WHERE id > ?`;
+const COUNTERS = ["revision", "compactedRevision", "unsentBytes", "outboxBytes"] as const;
+const OWN_PAGE = { limit: 1_000, bytesMax: 256 * 1024 };
+/** One read of the site's own messages searches at most this many ids, because writes wait for it. */
+const OWN_IDS_MAX = 10_000;
 /** The position of head office at a site that sends it nothing. No message is then unsent. */
 const NOTHING_UNSENT = Number.MAX_SAFE_INTEGER;
 
@@ -47,40 +53,47 @@ export function sizeOf({ topic, payload, details }: NewMessage, account: string 
  * Stores the stream's messages, and keeps them within the size limit. Trimming happens while commands are applied, and depends only on the
  * log, so all nodes have the same messages. The newest message always stays, so that SQLite never uses an id again.
  *
- * The devices' messages that follow head office's position are "unsent". They have a limit of their own, and do not count towards the
- * stream's. So only the site's own row changes can push an unsent row change out of the stream.
+ * The site's "own" messages are those that no device has published, such as sales. Those after head office's position are "unsent". When
+ * an unsent message is trimmed, its row stays in the table, before the stream's first id, and only `own` still finds it. The unsent messages
+ * have a size limit of their own. So devices cannot push out a sale, and a backlog of sales takes no room from the devices.
  */
 export class StreamTable {
+  readonly outbox: Outbox;
   readonly #file: DatabaseFile;
-  /** Only `settle` and `limit` change this. Dry runs call neither, so a rollback cannot make it stale. */
+  /** Only `settle`, `limit` and `markSent` change this. Dry runs call none of them, so a rollback cannot make it stale. */
   view: StreamView;
-  readonly #unsent: Usage;
   /** The id of the last message that head office has confirmed. */
   #sent: number;
+  /** See `OwnRange.deleted`. */
+  #deleted: number;
+  /** The id of the table's first row, which may be a trimmed message that is kept for head office. It is 0 if there is none. */
+  #firstRow = 0;
+  /** The time of the stream's first message. */
   #oldestMs = 0;
 
   constructor(file: DatabaseFile) {
     this.#file = file;
-    this.#unsent = new Usage(file, "unsent");
+    this.outbox = new Outbox(file);
     this.#sent = Number(file.readMeta("stream_sent") ?? NOTHING_UNSENT);
+    this.#deleted = Number(file.readMeta("stream_deleted"));
     const limits = file.readMeta("stream_limits");
     this.view = {
       revision: file.readNumber("SELECT max(id) FROM _trivet_stream") ?? 0,
-      compactedRevision: this.#findOldest(),
+      compactedRevision: this.#findOldest(Number(file.readMeta("stream_first"))),
       bytes: Number(file.readMeta("stream_bytes")),
-      unsentBytes: this.#unsent.total,
+      unsentBytes: Number(file.readMeta("stream_unsent")),
+      outboxBytes: this.outbox.bytes,
       ...(limits === null ? STREAM_LIMITS : (JSON.parse(String(limits)) as StreamLimits)),
     };
   }
 
-  /** The size of the messages that `settle` has not counted yet, and the id of the newest message. */
-  get appended(): { readonly bytes: number; readonly last: number } {
+  /** The size of the messages that `settle` has not counted yet, that of the site's own among them, and the id of the newest message. */
+  get appended(): Readonly<Record<"bytes" | "ownBytes" | "last", number>> {
     const { revision } = this.view;
-    const found = this.#file.readRow(COUNT_APPENDED, [revision], (row) => [
-      row.readColumn(0),
-      row.readColumn(1),
-    ]);
-    return { bytes: Number(found?.[0]), last: Number(found?.[1] ?? revision) };
+    const found = this.#file.readRow(COUNT_APPENDED, [revision], (row) =>
+      [0, 1, 2].map((at) => row.readColumn(at)),
+    );
+    return { bytes: Number(found?.[0]), ownBytes: Number(found?.[1]), last: Number(found?.[2] ?? revision) };
   }
 
   /** Appends a row change. */
@@ -96,20 +109,19 @@ export class StreamTable {
     const { topic, payload, details } = message;
     const sql = "INSERT INTO _trivet_stream VALUES (NULL, ?, ?, ?, ?, ?)";
     this.#file.run(sql, [atMs, account, topic, payload, details]);
-    if (this.#sent !== NOTHING_UNSENT) this.#unsent.add(account, sizeOf(message, account));
-  }
-
-  /** Returns null if the account may publish. Its next messages may overshoot the limit, so that a large one is not refused for ever. */
-  checkUnsent(account: Account): Exceeded | null {
-    return this.#unsent.check(account, 1, this.view.limitBytes / 2);
   }
 
   /** Records head office's position, which may also move back. It is null if the site sends nothing. */
   markSent(position: number | null): void {
     const [before, after] = [this.#sent, position ?? NOTHING_UNSENT];
-    this.#countUnsent(Math.min(before, after), Math.max(before, after), Math.sign(before - after));
+    const sql = `SELECT total(${SIZE}) FROM _trivet_stream WHERE id > ? AND id <= ? AND ${IS_OWN}`;
+    const between = [Math.min(before, after), Math.min(Math.max(before, after), this.view.revision)];
+    const unsentBytes =
+      this.view.unsentBytes + Math.sign(before - after) * Number(this.#file.readNumber(sql, between));
+    this.view = { ...this.view, unsentBytes };
     this.#sent = after;
     this.#file.writeMeta("stream_sent", after);
+    this.#file.writeMetaLater("stream_unsent", unsentBytes);
   }
 
   limit({ limitBytes, retainedBytesMax, readersMax }: StreamLimits): void {
@@ -124,57 +136,117 @@ export class StreamTable {
    */
   settle(timeMs: number, mayHaveGrown: boolean, confirmed: (timeMs: number) => number): void {
     const before = this.view;
-    const { bytes: added, last } = mayHaveGrown ? this.appended : { bytes: 0, last: before.revision };
-    if (last === 0) return;
-    const first = before.compactedRevision || this.#findOldest();
-    let [bytes, keptFrom] = [before.bytes + added, first];
-    let excess = bytes - this.#unsent.total - before.limitBytes;
-    // A timestamp far in the future also counts as old. Otherwise one message written under a wrong clock would block trimming by age.
-    const isSpent = (atMs: number, ms: number): boolean =>
-      Math.abs(timeMs - atMs) > ms && keptFrom <= confirmed(timeMs);
-    if (first < last && (excess > 0 || isSpent(this.#oldestMs, STREAM_AGE_MS + SLACK.ms))) {
-      const floor = before.bytes - TRIM_BYTES_MAX;
-      const sql = `SELECT at, ${SIZE}, account IS NULL OR id <= ? FROM _trivet_stream WHERE id < ? ORDER BY id`;
-      // Take the slack only from messages that head office has, or it could cost a sale although the stream is within its limit.
-      const slack = (): number => (keptFrom <= this.#sent ? SLACK.bytes : 0);
-      this.#file.read(sql, [this.#sent, last], (row) => {
-        const isDue = excess + slack() > 0 || isSpent(Number(row.readColumn(0)), STREAM_AGE_MS);
-        if (!isDue || bytes <= floor) return false;
-        const size = Number(row.readColumn(1));
-        bytes -= size;
-        if (row.readColumn(2) === 1) excess -= size;
-        keptFrom += 1;
-        return true;
-      });
-      this.#countUnsent(this.#sent, keptFrom - 1, -1);
-      this.#file.run("DELETE FROM _trivet_stream WHERE id < ?", [keptFrom]);
-      this.#findOldest();
-    }
-    const unsentBytes = this.#unsent.total;
-    if (last === before.revision && keptFrom === first && unsentBytes === before.unsentBytes) return;
-    this.#file.writeMetaLater("stream_bytes", bytes);
-    this.view = { ...before, revision: last, compactedRevision: keptFrom, bytes, unsentBytes };
+    const added = mayHaveGrown ? this.appended : { bytes: 0, ownBytes: 0, last: before.revision };
+    if (added.last === 0) return;
+    const grown = {
+      ...before,
+      revision: added.last,
+      compactedRevision: before.compactedRevision || this.#findOldest(0),
+      bytes: before.bytes + added.bytes,
+      unsentBytes: before.unsentBytes + (this.#sent === NOTHING_UNSENT ? 0 : added.ownBytes),
+      outboxBytes: this.outbox.bytes,
+    };
+    const trimmedMax = added.bytes + TRIM_BYTES_MAX;
+    const after = this.#trimKept(this.#trim(grown, trimmedMax, timeMs, confirmed), trimmedMax);
+    if (COUNTERS.every((name) => after[name] === before[name])) return;
+    this.view = after;
+    this.#file.writeMetaLater("stream_bytes", after.bytes);
+    this.#file.writeMetaLater("stream_first", after.compactedRevision);
+    this.#file.writeMetaLater("stream_unsent", after.unsentBytes);
+  }
+
+  /** Returns a page of the site's own messages after the id `after`, including those that are kept only for head office. */
+  own(after: number): OwnRange & { readonly changes: readonly KvChange[] } {
+    const from = Math.max(after, this.#firstRow - 1);
+    const [page, end] = [new ChangePage(OWN_PAGE), Math.min(from + OWN_IDS_MAX, this.view.revision)];
+    readMessages(
+      this.#file,
+      `_trivet_stream WHERE id > ? AND id <= ? AND ${IS_OWN} ORDER BY id`,
+      [from, end],
+      page,
+    );
+    return { changes: page.changes, last: page.cutAfter ?? end, deleted: this.#deleted };
   }
 
   /** Returns a page of the messages of all topics, starting at id `from`. */
   history(from: number, limits: PageLimits): KvPage {
     const page = new ChangePage(limits);
-    readMessages(this.#file, "_trivet_stream WHERE id >= ? ORDER BY id", [from], page);
     const { revision, compactedRevision } = this.view;
+    readMessages(
+      this.#file,
+      "_trivet_stream WHERE id >= ? ORDER BY id",
+      [Math.max(from, compactedRevision)],
+      page,
+    );
     return { changes: page.changes, revision: page.cutAfter ?? revision, compactedRevision };
   }
 
-  /** Adds the devices' messages after the id `after`, up to `last`, to the unsent ones. A `sign` of -1 subtracts them. */
-  #countUnsent(after: number, last: number, sign: number): void {
-    const sql = `SELECT account, ? * total(${SIZE}) FROM _trivet_stream WHERE id > ? AND id <= ? AND account NOT NULL GROUP BY account`;
-    if (after < last) this.#unsent.addRows(sql, [sign, after, last]);
+  /** Trims up to `trimmedMax` bytes of messages that are old or exceed the limit. It deletes their rows, unless they are unsent. */
+  #trim(
+    view: StreamView,
+    trimmedMax: number,
+    timeMs: number,
+    confirmed: (timeMs: number) => number,
+  ): StreamView {
+    const { compactedRevision: first, revision: last, limitBytes } = view;
+    let [bytes, keptFrom] = [view.bytes, first];
+    // A timestamp far in the future also counts as old. Otherwise one message written under a wrong clock would block trimming by age.
+    const isSpent = (atMs: number, ms: number): boolean =>
+      Math.abs(timeMs - atMs) > ms && keptFrom <= confirmed(timeMs);
+    if (first === last || (bytes <= limitBytes && !isSpent(this.#oldestMs, STREAM_AGE_MS + SLACK.ms)))
+      return view;
+    this.#file.read(
+      `SELECT at, ${SIZE} FROM _trivet_stream WHERE id >= ? AND id < ? ORDER BY id`,
+      [first, last],
+      (row) => {
+        const isDue = bytes > limitBytes - SLACK.bytes || isSpent(Number(row.readColumn(0)), STREAM_AGE_MS);
+        if (!isDue || view.bytes - bytes >= trimmedMax) return false;
+        bytes -= Number(row.readColumn(1));
+        keptFrom += 1;
+        return true;
+      },
+    );
+    this.#delete(`id >= ? AND id < ? AND (id <= ? OR NOT ${IS_OWN})`, [first, keptFrom, this.#sent]);
+    return { ...view, bytes, compactedRevision: this.#findOldest(keptFrom) };
   }
 
-  /** Returns the id of the oldest message, or 0, and remembers its time. */
-  #findOldest(): number {
-    const sql = "SELECT id, at FROM _trivet_stream ORDER BY id LIMIT 1";
+  /** Deletes up to `trimmedMax` bytes of the rows that `#trim` has kept, if head office has them by now, or if too much is unsent. */
+  #trimKept(view: StreamView, trimmedMax: number): StreamView {
+    let [{ unsentBytes }, freed, last] = [view, 0, 0];
+    const isDue = (id: number): boolean => id <= this.#sent || unsentBytes > view.limitBytes;
+    if (this.#firstRow === view.compactedRevision || !isDue(this.#firstRow)) return view;
+    this.#file.read(
+      `SELECT id, ${SIZE} FROM _trivet_stream WHERE id < ? ORDER BY id`,
+      [view.compactedRevision],
+      (row) => {
+        const [id, size] = [Number(row.readColumn(0)), Number(row.readColumn(1))];
+        if (!isDue(id)) return false;
+        if (id > this.#sent) unsentBytes -= size;
+        [freed, last] = [freed + size, id];
+        return freed < trimmedMax;
+      },
+    );
+    this.#delete("id <= ?", [last]);
+    this.#findOldest(view.compactedRevision);
+    return { ...view, unsentBytes };
+  }
+
+  #delete(condition: string, parameters: readonly SqlValue[]): void {
+    const own = this.#file.readNumber(
+      `SELECT max(id) FROM _trivet_stream WHERE ${condition} AND ${IS_OWN}`,
+      parameters,
+    );
+    this.#deleted = Math.max(this.#deleted, own ?? 0);
+    this.#file.writeMetaLater("stream_deleted", this.#deleted);
+    this.#file.run(`DELETE FROM _trivet_stream WHERE ${condition}`, parameters);
+  }
+
+  /** Returns the id of the oldest message from the id `from` on, or 0. It also updates `#oldestMs` and `#firstRow`. */
+  #findOldest(from: number): number {
+    const sql = "SELECT id, at FROM _trivet_stream WHERE id >= ? ORDER BY id LIMIT 1";
     const [id = 0, atMs = 0] =
-      this.#file.readRow(sql, [], (row) => [0, 1].map((at) => Number(row.readColumn(at)))) ?? [];
+      this.#file.readRow(sql, [from], (row) => [0, 1].map((at) => Number(row.readColumn(at)))) ?? [];
+    this.#firstRow = this.#file.readNumber("SELECT min(id) FROM _trivet_stream") ?? 0;
     this.#oldestMs = atMs;
     return id;
   }

@@ -5,14 +5,14 @@ export const USAGE_SCHEMA =
   "CREATE TABLE IF NOT EXISTS _trivet_usage (quota TEXT, account TEXT, amount INTEGER, PRIMARY KEY (quota, account)) STRICT, WITHOUT ROWID";
 
 /** Counts how much of one quota each account uses. */
-export class Usage {
+export class Usage<Name extends string = Quota> {
   total = 0;
   readonly #file: DatabaseFile;
-  readonly #quota: Quota;
+  readonly #quota: Name;
   /** A copy of the table. Only commands for the stream change it, and those have no dry run that could be rolled back. */
   readonly #amounts = new Map<string, number>();
 
-  constructor(file: DatabaseFile, quota: Quota) {
+  constructor(file: DatabaseFile, quota: Name) {
     this.#file = file;
     this.#quota = quota;
     file.read("SELECT account, amount FROM _trivet_usage WHERE quota = ?", [quota], (row) => {
@@ -30,16 +30,20 @@ export class Usage {
       .map(([name]) => name);
   }
 
+  amountOf(account: string): number {
+    return this.#amounts.get(account) ?? 0;
+  }
+
   /** Returns the limit that `added` would exceed, or null if it fits. An account may always keep or lower its usage. */
-  check(account: Account, added: number, limit: number): Exceeded | null {
-    const own = this.#amounts.get(account.name) ?? 0;
+  check(account: Account, added: number, limit: number): Exceeded<Name> | null {
+    const own = this.amountOf(account.name);
     return added > 0 ? findExceeded(this.#quota, account, { own, total: this.total, added, limit }) : null;
   }
 
   /** Does nothing if `account` is null, which stands for the agents themselves. */
   add(account: string | null, added: number): void {
     if (account === null || added === 0) return;
-    const amount = (this.#amounts.get(account) ?? 0) + added;
+    const amount = this.amountOf(account) + added;
     this.total += added;
     if (amount > 0) {
       this.#amounts.set(account, amount);

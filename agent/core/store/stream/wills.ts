@@ -93,12 +93,12 @@ export class Wills {
     this.#run("UPDATE _trivet_wills SET due = due + ?", [ms]);
   }
 
-  /** Publishes and removes the wills that meet the condition, and returns their readers. A will that exceeds a limit is dropped. */
+  /** Publishes and removes the wills that meet the condition, and returns their readers. */
   #publish(condition: string, parameters: readonly SqlValue[], timeMs: number): readonly string[] {
     const sql = `SELECT name, account, share, message FROM _trivet_wills WHERE ${condition} ORDER BY due, name LIMIT ${SWEPT_MAX}`;
     return this.#rows(sql, 4, parameters).map(([name, account, share, message]) => {
       const charged = { name: String(account), share: Number(share) };
-      this.#messages.publish([NEW_MESSAGE.decode(message as Uint8Array)], charged, timeMs);
+      this.#messages.publishWill(NEW_MESSAGE.decode(message as Uint8Array), charged, timeMs);
       this.#run("DELETE FROM _trivet_wills WHERE name = ?", [String(name)]);
       return String(name);
     });

@@ -126,6 +126,7 @@ export function responseBytes(response: StateResponse): number {
     case "reader":
       return response.reader?.state.byteLength ?? 0;
     case "history":
+    case "own":
     case "retained":
       return sum(response.changes, ({ event }) => event.byteLength);
     case "kv-leases":

@@ -28,6 +28,8 @@ const BATCH_MS = 10_000;
 const HEARTBEAT_MS = 3_600_000;
 /** The broker can forge the collector's call for a batch, so the site follows only so many. */
 const CALLS = { burst: 30, intervalMs: BATCH_MS };
+/** The devices' messages leave the outbox in portions of this size. A sale waits for at most one, which takes 5 s at the default rate. */
+const FORWARDED_BYTES = 128 * 1024;
 const RETRY_MS = 1_000;
 const RESEND_MS = { min: 10_000, max: 300_000 };
 const IDLE_WAIT_MS = 60_000;
@@ -94,7 +96,7 @@ interface Place extends Progress {
  * so this node or the next holder of the uplink may send a batch again. The collector ignores messages that it already has.
  *
  * The sender also advances the scans of the tables that it sends. It does that only while it has no backlog, so a snapshot of any size
- * neither fills the stream nor delays a sale by more than one step.
+ * neither fills the stream nor delays a sale by more than one step. The devices' messages come from the outbox in the same way.
  */
 export class DataSender {
   readonly #options: DataSenderOptions;
@@ -116,6 +118,10 @@ export class DataSender {
   #wanted: Receipt["scans"] = [];
   /** False once a run has found no scan to advance. The next run may then wait for messages. */
   #mayHaveScans = true;
+  /** True if the last run has left none of the stream's messages unsent. */
+  #isCaughtUp = false;
+  /** True if the last run has left messages in the outbox. */
+  #hasOutbox = false;
   /** See `Receipt.problem`. */
   #officeProblem: string | null = null;
 
@@ -180,14 +186,18 @@ export class DataSender {
 
   /** Sends one batch, saves the new position, and advances a scan. Resolves with the delay until the next run. */
   async #sendNext(send: SendConfig): Promise<number> {
-    const { stream, scope, clock } = this.#options;
+    const { stream, clock } = this.#options;
     this.#place ??= await this.#open(send);
     const place = this.#place;
     if (!(await this.#waitForWork(place.position))) return 0;
-    const { revision: end } = await stream.state(CURRENT);
+    const mayForward = this.#isCaughtUp;
+    this.#isCaughtUp = false;
+    if (mayForward) await this.#forward();
+    const { revision: end, outboxBytes } = await stream.state(CURRENT);
+    this.#hasOutbox = outboxBytes > 0;
     const gathered = await gather(
-      { position: place.position, end },
-      (after) => stream.read({ after, waitMs: TIMEOUT.timeoutMs, signal: scope.signal }),
+      { position: place.position, end, wallMs: Math.floor(clock.wallMs()) },
+      (after) => stream.own(after, CURRENT),
       (topic) => matchesAny([AUDIT_TOPIC, ...send.topics], topic),
     );
     let [batch, { confirmed, foreign }] = [gathered, place];
@@ -212,14 +222,24 @@ export class DataSender {
     await this.#save(next);
     this.#mayHaveScans = true;
     if (batch.hasMore) return 0;
+    this.#isCaughtUp = true;
     this.#mayHaveScans = await this.#advanceScans(next, send);
-    return this.#mayHaveScans || batch.last === place.position ? 0 : BATCH_MS;
+    // After a portion, a small rest waits for the next batch. Otherwise a steady trickle from devices would cause one batch after another.
+    const hasBacklog = outboxBytes > (mayForward ? FORWARDED_BYTES : 0);
+    return hasBacklog || this.#mayHaveScans || batch.last === place.position ? 0 : BATCH_MS;
+  }
+
+  /** Moves the next portion of the outbox to the stream. */
+  async #forward(): Promise<void> {
+    const { stream } = this.#options;
+    if ((await stream.state(CURRENT)).outboxBytes > 0)
+      await stream.step({ kind: "forward", bytes: FORWARDED_BYTES }, TIMEOUT);
   }
 
   /** Waits for a message after `position`, unless there is other work. Resolves with false if there is still nothing to do. */
   async #waitForWork(position: number): Promise<boolean> {
     const { stream, scope, clock } = this.#options;
-    if (this.#mayHaveScans || clock.nowMs() >= this.#dueMs) return true;
+    if (this.#mayHaveScans || this.#hasOutbox || clock.nowMs() >= this.#dueMs) return true;
     scope.signal.throwIfAborted();
     this.#waiting = new AbortController();
     const { last } = await stream.read({
@@ -233,7 +253,7 @@ export class DataSender {
   async #open({ topics }: SendConfig): Promise<Place> {
     const { stream } = this.#options;
     const step = { kind: "open", name: HEAD_OFFICE, isFresh: false, position: 0, lifeMs: null } as const;
-    const result = await stream.step(step, TIMEOUT);
+    const result = await stream.step({ ...step, topics }, TIMEOUT);
     const reader = await stream.reader(HEAD_OFFICE, CURRENT);
     if (!reader) throw new TrivetError("conflict", "Another node has removed head office's reader.");
     const { position, state } = reader;

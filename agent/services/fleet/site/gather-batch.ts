@@ -1,10 +1,7 @@
 import { isUtf8 } from "node:buffer";
-import {
-  describeLoss,
-  LOST_TOPIC,
-  type StreamMessage,
-  type StreamPage,
-} from "../../../core/datastore/stream-service.ts";
+import { describeLoss, type OwnPage, type StreamMessage } from "../../../core/datastore/stream-service.ts";
+import { LOST_TOPIC, OUTBOX_TOPIC } from "../../../core/store/data/stream.ts";
+import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { PLAIN_BYTES_MAX, type SentMessage } from "../private-message.ts";
 
 /** The maximum number of stream pages per batch. The limit lets the position advance even if few messages match the topic filters. */
@@ -12,7 +9,7 @@ const PAGES_MAX = 100;
 
 /** On a `LOST_TOPIC` message, `loss` has the number of messages that it replaces, and why they are lost. */
 export type Outgoing = SentMessage & {
-  readonly loss?: { readonly count: number; readonly cause: "trimmed" | "too large" };
+  readonly loss?: { readonly count: number; readonly cause: "trimmed" | "too large" | "outbox full" };
 };
 
 /** The messages for head office, up to the id `last`. */
@@ -25,26 +22,31 @@ export interface Gathered {
 }
 
 /**
- * Reads the messages after `position` whose topics are wanted, until there are enough for a packet. `end` is an id that was the stream's
- * newest, so a transaction ends there.
+ * Reads the site's own messages after `position` whose topics are wanted, until there are enough for a packet. `end` is an id that was the
+ * stream's newest, so a transaction ends there. A loss that no message follows is dated `wallMs`.
  */
 export async function gather(
-  { position, end }: Record<"position" | "end", number>,
-  read: (after: number) => Promise<StreamPage>,
+  { position, end, wallMs }: Record<"position" | "end" | "wallMs", number>,
+  read: (after: number) => Promise<OwnPage>,
   isWanted: (topic: string) => boolean,
 ): Promise<Gathered> {
   const messages: Outgoing[] = [];
-  let [after, last, bytes] = [position, position, 0];
-  for (let pages = 0; after < end && pages < PAGES_MAX && bytes < PLAIN_BYTES_MAX / 2; pages++) {
-    const page = await read(after);
-    for (const message of page.messages.filter(({ id }) => id <= end)) {
-      if (message.id > last + 1) messages.push(lossOf(last + 1, message.id - 1, message.atMs, "trimmed"));
-      last = message.id;
-      if (!isWanted(message.topic)) continue;
-      messages.push(toSent(message));
-      bytes += message.topic.length + message.payload.length;
+  let [last, bytes] = [position, 0];
+  for (let pages = 0; last < end && pages < PAGES_MAX && bytes < PLAIN_BYTES_MAX / 2; pages++) {
+    const page = await read(last);
+    const deleted = Math.min(page.deleted, end);
+    if (deleted > last) messages.push(lossOf(last + 1, deleted, page.messages[0]?.atMs ?? wallMs, "trimmed"));
+    for (const stored of page.messages.filter(({ id }) => id > deleted && id <= end)) {
+      const topic = stored.topic.startsWith(OUTBOX_TOPIC)
+        ? stored.topic.slice(OUTBOX_TOPIC.length)
+        : stored.topic;
+      if (topic === LOST_TOPIC) messages.push(toDropNotice({ ...stored, topic }));
+      else if (isWanted(topic)) {
+        messages.push(toSent({ ...stored, topic }));
+        bytes += topic.length + stored.payload.length;
+      }
     }
-    after = page.last;
+    last = Math.max(deleted, Math.min(page.last, end));
   }
   if (last >= end) return { messages, last, isPartial: false, hasMore: false };
   return messages.length > 0 ? cut(messages) : { messages, last, isPartial: true, hasMore: true };
@@ -84,6 +86,12 @@ function cut(messages: readonly Outgoing[]): Gathered {
 function lossOf(first: number, last: number, at: number, cause: "trimmed" | "too large"): Outgoing {
   const loss = { count: last - first + 1, cause };
   return { id: last, at, topic: LOST_TOPIC, text: describeLoss(first, last), loss };
+}
+
+/** Takes the outbox's notice that it has dropped messages. */
+function toDropNotice(notice: StreamMessage): Outgoing {
+  const count = Number(parseJsonObject(notice.payload)?.["count"]);
+  return { ...toSent(notice), loss: { count, cause: "outbox full" } };
 }
 
 function toSent({ id, atMs: at, topic, payload }: StreamMessage): SentMessage {
