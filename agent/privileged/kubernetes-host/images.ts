@@ -271,16 +271,18 @@ function isId(name: string): boolean {
   return name.startsWith("sha256:");
 }
 
-/** Imports an archive, and resolves with the names of its images once they are durable. */
+/** Imports an archive, and resolves with the names of its images, by tag and by digest, once they are durable. */
 async function importArchive(open: () => Tar): Promise<readonly string[]> {
   await undoUnsyncedImport();
   await dropPartialImports();
   await replaceFileAt(UNSYNCED_FILE, JSON.stringify((await listImages()).map(({ digest }) => digest)));
   await syncDirectory(STATE_DIRECTORY);
-  const names = await runImport(open).finally(async () => {
-    await runTool("sync", ["--file-system", STATE_DIRECTORY], "", IMPORT_MS);
-    await rm(UNSYNCED_FILE);
-  });
+  const names = await runImport(open)
+    .then(addDigestNames)
+    .finally(async () => {
+      await runTool("sync", ["--file-system", STATE_DIRECTORY], "", IMPORT_MS);
+      await rm(UNSYNCED_FILE);
+    });
   if (names.length === 0) throw new Error("the archive has no tagged image; save the image by its tag");
   return names;
 }
@@ -296,6 +298,19 @@ async function runImport(open: () => Tar): Promise<readonly string[]> {
   const [file, input] = typeof tar === "string" ? [tar, ""] : ["-", tar];
   const printed = await runTool("ctr", [...CTR_FLAGS, "images", "import", ...flags, file], input, IMPORT_MS);
   return printed.split("\n").flatMap((line) => /^unpacking (\S+)/.exec(line)?.[1] ?? []);
+}
+
+/** Also names each image `REPOSITORY@DIGEST`, as a pull does, or a pod could not ask for it by digest. Resolves with all the names. */
+async function addDigestNames(names: readonly string[]): Promise<readonly string[]> {
+  const images = await listImages();
+  const all = new Set(names);
+  for (const { name, digest } of images.filter(({ name }) => names.includes(name))) {
+    const byDigest = `${name.replace(/(?::[\w.-]+)?(?:@.*)?$/, "")}@${digest}`;
+    if (name in OWN_IMAGES || all.has(byDigest)) continue;
+    await ctr(["images", "tag", "--force", name, byDigest]);
+    all.add(byDigest);
+  }
+  return [...all];
 }
 
 /** Pins the `wanted` images. Resolves with the names of all images that were already pinned before this call. */

@@ -264,6 +264,10 @@ function kubelet({ name, address, ranges, subnet, certificates }: BoxSpec, host:
     nodeLeaseDurationSeconds: 160,
     // Every box gets every image, so the scheduler does not need the list of images in the Node's status.
     nodeStatusMaxImages: 0,
+    // From 1.35 on, the kubelet asks the registry before it lets a pod with other credentials use an image that it has pulled. That fails
+    // offline, and protects nothing, since the boxes share their images. Before 1.35, the kubelet accepts the policy only with the gate.
+    imagePullCredentialsVerificationPolicy: "NeverVerify",
+    featureGates: { KubeletEnsureSecretPulledImages: true },
     // Use 5 % for the disk thresholds. The defaults of 10 and 15 % would leave gigabytes of a small SD card unused.
     evictionHard: {
       "memory.available": "100Mi",

@@ -25,8 +25,8 @@ import type { LoopContext } from "./reconciler.ts";
 const KIND = "kubernetes-images";
 const METHOD = "kubernetes/image";
 const BOXES_MAX = 1_000;
-/** The maximum number of images that one box offers. */
-const OFFERS_MAX = 150;
+/** The maximum number of image names that one box offers. Most images have two: a tag and a digest. */
+const OFFERS_MAX = 300;
 const TIMEOUT_MS = 5_000;
 /** A pod that has not started after this long may lack an image. */
 const STUCK_MS = 30_000;
