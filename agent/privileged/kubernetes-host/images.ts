@@ -12,15 +12,13 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { isArchiveName, listArchives } from "../../services/kubernetes/archives.ts";
-import { IMAGES_DIRECTORY, RUN_DIRECTORY } from "../../services/kubernetes/box-layout.ts";
+import { IMAGES_DIRECTORY, PAUSE_IMAGE, RUN_DIRECTORY } from "../../services/kubernetes/box-layout.ts";
 import { parseExportRequest } from "../../services/kubernetes/box-spec.ts";
 import { IMPORT_MS, type Image } from "../../services/kubernetes/host-client.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
 import { requireTool, runTool } from "./run-tool.ts";
 
 export const CONTAINERD_SOCKET = `${RUN_DIRECTORY}/containerd/containerd.sock`;
-/** The image of the pause container, which holds a pod's namespaces. Each box builds it from catatonit, so no registry is needed. */
-export const PAUSE_IMAGE = "trivet.local/pause:1";
 /** Images that each box builds itself. `trivet.local/box:1` lets a pod run the box's programs if the pod mounts the box's `/usr`. */
 const OWN_IMAGES = { [PAUSE_IMAGE]: pauseImage, "trivet.local/box:1": boxImage };
 

@@ -3,6 +3,7 @@ import { type Subject, secretKeyId } from "../../services/kubernetes/authority.t
 import {
   apiServiceAddressOf,
   bridgeAddressOf,
+  PAUSE_IMAGE,
   PORTS,
   type ProgramName,
   podNetworkOf,
@@ -10,7 +11,7 @@ import {
 } from "../../services/kubernetes/box-layout.ts";
 import type { BoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
-import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
+import { CONTAINERD_SOCKET } from "./images.ts";
 
 /** A program's file. Keys and certificates are described rather than generated, so the same input always gives an equal `Program`. */
 export type ProgramFile =

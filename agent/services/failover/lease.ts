@@ -58,6 +58,8 @@ const WAIT = 1.5;
 export const FENCE_MS = 2_000;
 /** A box records this lease length (one day) while its fence is broken, so that other boxes wait 1.5 days before they take its pods. */
 const UNFENCED_MS = 86_400_000;
+/** A mark lists at most as many moved pods as a box can run. */
+const MOVED_MAX = 110;
 
 /** The part of the box's Kubernetes service that the lease uses. */
 export interface LocalPods {
@@ -235,9 +237,12 @@ export class Takeovers {
     return (await this.#amend(nodeId, markId, () => ({}))) !== null;
   }
 
-  /** Stores the moved and the waiting pods in the mark, so that any box can report them. Rejects as `ObjectsService` does. */
+  /** Adds to the moved pods in the mark and sets the waiting ones, so that any box can report them. Rejects as `ObjectsService` does. */
   async note(nodeId: string, markId: number, pods: NonNullable<Mark["pods"]>): Promise<void> {
-    await this.#amend(nodeId, markId, (mark) => ({ pods: mark.pods ?? pods }));
+    await this.#amend(nodeId, markId, (mark) => {
+      const moved = [...(mark.pods?.moved ?? []), ...pods.moved].slice(0, MOVED_MAX);
+      return { pods: { moved, waiting: pods.waiting } };
+    });
   }
 
   /** Resolves with the updated mark, or with null if the mark is gone. */

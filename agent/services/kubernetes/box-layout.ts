@@ -7,6 +7,8 @@ export const RUN_DIRECTORY = "/run/trivet-kubernetes";
 export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
 /** Holds the image archives. The agent only lists them. Only root reads and writes them, so the agent cannot plant a symbolic link here. */
 export const IMAGES_DIRECTORY = "/var/lib/trivet-images";
+/** The image of the pause container, which holds a pod's namespaces. Each box builds it from catatonit, so no registry is needed. */
+export const PAUSE_IMAGE = "trivet.local/pause:1";
 
 /** The address ranges of a cluster, such as `10.42.0.0/16`. They satisfy `isPodRange` and `isServiceRange`, and do not overlap. */
 export interface Ranges {

@@ -22,7 +22,12 @@ import {
   type Manifest,
 } from "../../../agent/services/kubernetes/node/kube-client.ts";
 import { BOX_LABEL, LocalPath, PROVISIONER } from "../../../agent/services/kubernetes/node/local-path.ts";
-import { beginMove, deletePods, finishMove } from "../../../agent/services/kubernetes/node/move-pods.ts";
+import {
+  beginMove,
+  deletePods,
+  finishMove,
+  taintNode,
+} from "../../../agent/services/kubernetes/node/move-pods.ts";
 import { reconcileCluster } from "../../../agent/services/kubernetes/node/reconcile-cluster.ts";
 import { Reconciler } from "../../../agent/services/kubernetes/node/reconciler.ts";
 import { EMPTY_ROSTER } from "../../../agent/services/kubernetes/node/roster.ts";
@@ -174,6 +179,7 @@ t.test("a dead box's exclusive pods are deleted only after its fence has killed 
 
   t.equal(await podsAfter(beginMove), "agent,ledger,web", "a mark that is not in the store moves nothing");
   await storeMark(mark);
+  await podsAfter(taintNode);
   t.equal(await podsAfter(beginMove), "agent,ledger");
   t.match(await client.request("GET", `/api/v1/nodes/${name}`), '"key":"trivet/out"');
   clock.advance(14_999);

@@ -322,6 +322,17 @@ t.test("Reconciler", async (t) => {
     },
   );
 
+  await t.test("are retried every second while they are urgent", async (t) => {
+    const { reconciler, clock } = setUp();
+    const triedS: number[] = [];
+    for (let second = 0; second < 20; second++, clock.advance(1_000)) {
+      const fail = () => Promise.reject(new Error("no", { cause: triedS.push(second) }));
+      reconciler.ensure("work", null, fail, undefined, 5_000);
+      await nextTurn();
+    }
+    t.strictSame(triedS, [0, 1, 2, 3, 4, 5, 6, 7, 9, 13]);
+  });
+
   await t.test("are retried with backoff, and reported once if they keep failing", async (t) => {
     const { reconciler, clock, warnings } = setUp();
     const triedS: number[] = [];

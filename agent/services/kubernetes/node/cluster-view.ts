@@ -150,7 +150,9 @@ function findAddonProblem(addon: string, boxes: readonly BoxReport[]): readonly 
 }
 
 function describeMoves({ mark, waitMs }: Outage): string {
-  const moved = [...(mark.pods?.moved ?? []), ...(mark.taken ?? [])];
+  // Both steps of a move may have deleted the same pod.
+  const deleted = [...(mark.pods?.moved ?? []), ...(mark.taken ?? [])];
+  const moved = [...new Map(deleted.map((pod) => [pod.uid, pod])).values()];
   const waiting = mark.taken ? [] : (mark.pods?.waiting ?? []);
   const formatPods = (pods: readonly PodId[]): string =>
     pods.slice(0, PODS_SHOWN).map(formatPodName).join(", ") +

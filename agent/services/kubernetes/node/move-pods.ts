@@ -1,18 +1,23 @@
 import { retryConflict } from "../../../core/datastore/objects-service.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
-import type { Clock } from "../../../platform/clock.ts";
+import { type Clock, pause } from "../../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Takeovers } from "../../failover/lease.ts";
 import type { Mark, PodId } from "../../failover/records.ts";
+import { PAUSE_IMAGE } from "../box-layout.ts";
 import { ignore, type KubeClient, type KubeObject, warningEvent } from "./kube-client.ts";
 
 /**
  * Informs Kubernetes that failover has marked a box as out of service. Kubernetes would take minutes to notice by itself.
  *
- * - Immediately, the Node is tainted and set to not ready. Movable pods that are not exclusive are deleted, so that they get replaced.
- *   All other pods are removed from their Services.
- * - Once the box's fence has had time to kill the exclusive pods, they are deleted too, and attached volumes are released.
+ * 1. The Node is tainted. Otherwise the scheduler would put the replacements on the same box.
+ * 2. The Node is set to not ready. Movable pods that are not exclusive are deleted, so that they get replaced. All other pods are removed
+ *    from their Services.
+ * 3. Once the box's fence has had time to kill the exclusive pods, they are deleted too, and attached volumes are released.
+ *
+ * Any of these writes may need an admission webhook whose only pod was on the box, and then fails until that pod has moved. So the writes
+ * of steps 2 and 3 do not wait for each other, and `blockNode` can stand in for step 1.
  *
  * Every step is idempotent. The box removes the taints itself once its kubelet is ready again.
  */
@@ -78,6 +83,8 @@ const EXCLUSIVE = "trivet/exclusive";
 const REPLACING = ["ReplicaSet", "ReplicationController", "Job"];
 /** Pods with these owners are tied to one box. A static pod is owned by its Node. */
 const PER_NODE = ["DaemonSet", "Node"];
+/** A taint that takes longer than this is probably waiting for a webhook. */
+const TAINT_MS = 2_000;
 const STRATEGIC = "application/strategic-merge-patch+json";
 
 function controllerOf({ metadata }: Pod): string | undefined {
@@ -143,33 +150,81 @@ interface Move extends Context {
   readonly client: KubeClient;
 }
 
-/** Performs the first part of a move, which does not wait for the fence: taints the Node and deletes the non-exclusive movable pods. */
+/**
+ * Resolves with the box's Node, or with null if there is nothing to move. It confirms that the box is still out, since this agent may be cut
+ * off and have a stale view. With an external etcd, the API server would still accept this agent's writes.
+ */
+async function findNodeIfOut({ nodeId, name, mark, takeovers, client }: Move): Promise<TaintedNode | null> {
+  return (await takeovers.isOut(nodeId, mark.id)) ? client.get(`/api/v1/nodes/${name}`) : null;
+}
+
+/** Performs step 1. */
+export function taintNode(move: Move): Promise<void> {
+  return retryConflict(async () => {
+    const node = await findNodeIfOut(move);
+    if (node && !isTaintedOut(node)) await setTaints(move.client, node, [OUT]);
+  });
+}
+
+/**
+ * Keeps the scheduler off a Node that cannot be tainted, without writing to that Node. It puts a pod there that tolerates no other pod
+ * beside it. That pod is deleted at once, so it stays `Terminating` until the box returns, and the kubelet then removes it without a start.
+ */
+export async function blockNode(move: Move): Promise<void> {
+  const { name, mark, client, clock } = move;
+  await pause(clock, TAINT_MS, client.signal);
+  const node = await findNodeIfOut(move);
+  if (node === null || isTaintedOut(node)) return;
+  const metadata = { namespace: "kube-system", name: `trivet-out-${name}-${mark.id}` };
+  const anyPod = { topologyKey: "kubernetes.io/hostname", labelSelector: {}, namespaceSelector: {} };
+  const spec = {
+    nodeName: name,
+    containers: [{ name: "pause", image: PAUSE_IMAGE }],
+    affinity: { podAntiAffinity: { requiredDuringSchedulingIgnoredDuringExecution: [anyPod] } },
+  };
+  try {
+    await client.create({ apiVersion: "v1", kind: "Pod", metadata, spec });
+    await client.delete(pathOf(metadata));
+  } catch (error) {
+    // The webhook covers this pod too, so only its own replacement can help. A pod that is deleted gracefully keeps its room on the Node,
+    // so that each attempt makes the Node less attractive to the scheduler.
+    const pods = (await listPods(client, name)).filter((pod) => goesAtOnce(pod) && isReplaceable(pod));
+    const running = pods.filter(({ metadata }) => !metadata.deletionTimestamp);
+    await deletePods(client, running.map(idOf), { isGraceful: true });
+    throw error;
+  }
+}
+
+function goesAtOnce(pod: Pod): boolean {
+  return isMovable(pod) && !isExclusive(pod);
+}
+
+/** Performs step 2, which does not wait for the fence. If a write fails, the others are still made and reported. */
 export async function beginMove(move: Move): Promise<void> {
   const { nodeId, name, mark, takeovers, client } = move;
-  // Confirm that the box is still out, since this agent may be cut off and have a stale view. With an external etcd, the API server would
-  // still accept this agent's writes.
-  if (!(await takeovers.isOut(nodeId, mark.id))) return;
-  const node = await retryConflict(async () => {
-    const found = await client.get<TaintedNode>(`/api/v1/nodes/${name}`);
-    if (found && !isTaintedOut(found)) await setTaints(client, found, [OUT]);
-    return found;
-  });
+  const node = await findNodeIfOut(move);
   if (node === null) return;
-  await setReady(move, `/api/v1/nodes/${name}`, "Unknown");
   const pods = await listPods(client, name);
-  const goesNow = (pod: Pod): boolean => isMovable(pod) && !isExclusive(pod);
-  const [moved, staying] = [pods.filter(goesNow).map(idOf), pods.filter((pod) => !goesNow(pod))];
-  await Promise.all([
-    deletePods(client, moved),
+  const staying = pods.filter((pod) => !goesAtOnce(pod));
+  const moved: PodId[] = [];
+  const results = await Promise.allSettled([
+    setReady(move, `/api/v1/nodes/${name}`, "Unknown"),
+    ...pods
+      .filter(goesAtOnce)
+      .map(idOf)
+      .map((pod) => deletePods(client, [pod]).then(() => moved.push(pod))),
     ...staying.map((pod) => setReady(move, pathOf(idOf(pod)), "False")),
   ]);
-  const waiting = staying.filter(isMovable).map(idOf);
+  const failure = results.find((result) => result.status === "rejected");
+  // Retries would repeat this list, so only the last attempt reports it.
+  const waiting = failure ? [] : staying.filter(isMovable).map(idOf);
   await takeovers.note(nodeId, mark.id, { moved, waiting });
   await writeEvent(move, { kind: "Node", name, uid: node.metadata.uid }, "BoxOut", explain(move));
   await reportMove(move, moved, waiting);
+  if (failure) throw failure.reason;
 }
 
-/** Performs the second part of a move, after the wait for the fence: deletes the remaining movable pods and releases attached volumes. */
+/** Performs step 3, after the wait for the fence: deletes the remaining movable pods and releases attached volumes. */
 export async function finishMove(move: Move): Promise<void> {
   const { nodeId, name, takeovers, client } = move;
   // Read the Node first. If the box comes back after this read, it updates its Node, and `setTaints` below then fails with a conflict.
@@ -248,7 +303,7 @@ export function idOf({ metadata: { namespace = "default", name, uid } }: Pod): P
   return { namespace, name, uid };
 }
 
-function pathOf({ namespace, name }: PodId): string {
+function pathOf({ namespace, name }: Omit<PodId, "uid">): string {
   return `/api/v1/namespaces/${namespace}/pods/${name}`;
 }
 

@@ -11,7 +11,7 @@ import { withdrawOffers } from "./image-share.ts";
 import { collectionOf, type Manifest } from "./kube-client.ts";
 import type { LocalNode } from "./local-node.ts";
 import { PROVISIONER, STORAGE_CLASS } from "./local-path.ts";
-import { beginMove, finishMove } from "./move-pods.ts";
+import { beginMove, blockNode, finishMove, taintNode } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";
 import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 
@@ -34,6 +34,8 @@ interface Cluster extends LoopContext {
 /** How often to reapply Trivet's objects, in case they were deleted or restored from a backup. An unchanged object causes no write. */
 const REPAIR_MS = 60_000;
 const ONCE = Number.POSITIVE_INFINITY;
+/** For this long, a failed step of a move is retried every second. The usual cause is an admission webhook that is moving too. */
+const URGENT_MS = 300_000;
 
 export function reconcileCluster(cluster: Cluster): void {
   const { local, roster, spec, serving, isMember, reconciler } = cluster;
@@ -80,9 +82,12 @@ function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
   if (outage === null) return;
   const { mark, waitMs } = outage;
   const move = { ...cluster, nodeId, name, mark, client: local.client };
-  const begun = reconciler.ensure(`move the pods of ${name}`, mark.id, () => beginMove(move), ONCE);
-  if (begun === "done" && waitMs === 0)
-    reconciler.ensure(`move the exclusive pods of ${name}`, mark.id, () => finishMove(move), ONCE);
+  const ensure = (task: string, step: typeof beginMove) =>
+    reconciler.ensure(task, mark.id, () => step(move), ONCE, URGENT_MS);
+  const isTainted = ensure(`taint the node ${name}`, taintNode) === "done";
+  if (!isTainted && ensure(`keep new pods off ${name}`, blockNode) !== "done") return;
+  ensure(`move the pods of ${name}`, beginMove);
+  if (waitMs === 0) ensure(`move the exclusive pods of ${name}`, finishMove);
 }
 
 /** Removes a box from Kubernetes. Its Node is deleted before its name is freed for reuse. Kubernetes then deletes the box's pods. */

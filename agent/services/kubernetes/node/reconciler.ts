@@ -57,8 +57,17 @@ export class Reconciler {
     return [...this.#jobs.values()].some(({ failure }) => failure !== null);
   }
 
-  /** Starts `work` if it is due. `name` is a verb phrase, since a failure is reported as "Cannot <name>". */
-  ensure(name: string, input: unknown, work: () => Promise<unknown>, repeatMs = REPEAT_MS): JobState {
+  /**
+   * Starts `work` if it is due. `name` is a verb phrase, since a failure is reported as "Cannot <name>". A failing task is retried every
+   * second for `urgentMs`, and only then backs off.
+   */
+  ensure(
+    name: string,
+    input: unknown,
+    work: () => Promise<unknown>,
+    repeatMs = REPEAT_MS,
+    urgentMs = 0,
+  ): JobState {
     const job = this.#jobs.get(name) ?? {
       input: null,
       isDone: false,
@@ -72,7 +81,7 @@ export class Reconciler {
     const { failure, endedMs } = job;
     // The retry delay equals the time that the task has been failing, which gives exponential backoff.
     const waitMs = failure
-      ? Math.min(Math.max(endedMs - failure.sinceMs, RETRY_MS_MIN), RETRY_MS_MAX)
+      ? Math.min(Math.max(endedMs - failure.sinceMs - urgentMs, RETRY_MS_MIN), RETRY_MS_MAX)
       : repeatMs;
     if (!job.isRunning && (job.input !== text || this.#context.clock.nowMs() >= endedMs + waitMs))
       void this.#run(name, job, text, work);
