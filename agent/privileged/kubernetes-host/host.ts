@@ -30,10 +30,12 @@ import {
   apiServerUrls,
   type BoxSpec,
   parseBoxSpec,
+  parseProgramName,
   parseVolumeName,
 } from "../../services/kubernetes/box-spec.ts";
 import { type HostVerbs, IMPORT_MS } from "../../services/kubernetes/host-client.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
+import { repairProgram } from "./crashes.ts";
 import {
   addArchive,
   CONTAINERD_SOCKET,
@@ -225,6 +227,8 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
   const verbs: Readonly<Record<keyof HostVerbs, Handler>> = {
     apply: withLock(box, (spec) => applySpec(host, parseBoxSpec(spec))),
     stop: withLock(box, () => stopKubernetes(host)),
+    "count-restarts": () => host.supervisor.countRestarts(),
+    repair: withLock(box, (name) => repairProgram(host, parseProgramName(name))),
     "import-images": withLock(images, importImages),
     "add-image-archive": withLock(images, addArchive),
     "keep-images": withLock(images, keepImages),

@@ -1,10 +1,11 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { closeSync, openSync } from "node:fs";
+import { appendFile, closeSync, openSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import type { Logger } from "../../platform/logger.ts";
-import type { ProgramName } from "../../services/kubernetes/box-layout.ts";
+import { PROGRAMS, type ProgramName } from "../../services/kubernetes/box-layout.ts";
+import type { Restarts } from "../../services/kubernetes/host-client.ts";
 import { directoryOf } from "./programs.ts";
 import { requireTool, runTool } from "./run-tool.ts";
 
@@ -14,7 +15,15 @@ export interface Supervisor {
   start(name: ProgramName, args: readonly string[]): Promise<void>;
   /** Resolves when the programs have exited. Pods keep running. */
   stop(names: readonly ProgramName[]): Promise<void>;
+  countRestarts(): Promise<readonly Restarts[]>;
+  /** Resolves with the end of a program's log. A line with `EXITED` follows each run that has failed. */
+  readLog(name: ProgramName): Promise<string>;
 }
+
+/** systemd's words, which go on like `code=exited, status=1/FAILURE` or `code=killed, status=9/KILL`. */
+export const EXITED = "Main process exited, ";
+/** Enough for a program's list of flags or a stack trace, and for the start of the next run. */
+const LOG_LINES = "--lines=1000";
 
 /** Each program is a unit, `trivet-kube@NAME.service`. */
 export const SYSTEMD: Supervisor = {
@@ -25,6 +34,14 @@ export const SYSTEMD: Supervisor = {
   },
   async stop(names) {
     await runTool("systemctl", ["stop", ...names.map(unitName)]);
+  },
+  async countRestarts() {
+    const printed = await runTool("systemctl", ["show", "--property=NRestarts", ...PROGRAMS.map(unitName)]);
+    const totals = printed.match(/\d+/g) ?? [];
+    return PROGRAMS.map((name, nth) => ({ name, total: Number(totals[nth] ?? 0) }));
+  },
+  readLog(name) {
+    return runTool("journalctl", ["--boot", "--unit", unitName(name), LOG_LINES, "--output=cat"]);
   },
 };
 
@@ -43,6 +60,7 @@ export class Children implements Supervisor {
   readonly #logger: Logger;
   /** Each program's process, or a timer while it waits to be restarted. */
   readonly #wanted = new Map<ProgramName, ChildProcess | NodeJS.Timeout>();
+  readonly #restarts = new Map<ProgramName, number>();
 
   constructor(logger: Logger) {
     this.#logger = logger;
@@ -58,8 +76,16 @@ export class Children implements Supervisor {
     await Promise.all(names.map((name) => this.#stop(name)));
   }
 
+  async countRestarts(): Promise<readonly Restarts[]> {
+    return PROGRAMS.map((name) => ({ name, total: this.#restarts.get(name) ?? 0 }));
+  }
+
+  readLog(name: ProgramName): Promise<string> {
+    return runTool("tail", [LOG_LINES, logOf(name)]);
+  }
+
   #spawn(name: ProgramName, path: string, args: readonly string[]): void {
-    const log = openSync(`/var/log/${name}.log`, "a");
+    const log = openSync(logOf(name), "a");
     const child = spawn(path, args, { env: { ...process.env, ...ENVIRONMENT }, stdio: ["ignore", log, log] });
     closeSync(log);
     this.#wanted.set(name, child);
@@ -69,6 +95,10 @@ export class Children implements Supervisor {
     child.once("close", (code, signal) => {
       if (this.#wanted.get(name) !== child) return;
       this.#logger.log("warn", "A Kubernetes component exited. Restarting it.", { name, code, signal });
+      this.#restarts.set(name, (this.#restarts.get(name) ?? 0) + 1);
+      const line = `${EXITED}code=${signal ? "killed" : "exited"}, status=${signal ?? code}\n`;
+      // The program must restart even if the disk is full.
+      appendFile(logOf(name), line, () => undefined);
       this.#wanted.set(
         name,
         setTimeout(() => this.#spawn(name, path, args), RESTART_MS),
@@ -85,4 +115,8 @@ export class Children implements Supervisor {
     await once(running, "close");
     clearTimeout(killer);
   }
+}
+
+function logOf(name: ProgramName): string {
+  return `/var/log/${name}.log`;
 }

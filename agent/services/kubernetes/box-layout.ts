@@ -4,6 +4,7 @@ import { STATE_DIRECTORY } from "./installation.ts";
 
 /** Holds one folder of keys and settings per program. It is in memory, so it is empty after a reboot. Only root can enter it. */
 export const RUN_DIRECTORY = "/run/trivet-kubernetes";
+export const KUBELET_DIRECTORY = "/var/lib/kubelet";
 export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
 /** Holds the image archives. The agent only lists them. Only root reads and writes them, so the agent cannot plant a symbolic link here. */
 export const IMAGES_DIRECTORY = "/var/lib/trivet-images";

@@ -4,7 +4,7 @@ import { isOverlapping, isPodRange, isServiceRange } from "../../core/config/add
 import { integer, object, type Parsed, parse, text } from "../../core/config/schema.ts";
 import { isAddress, isHostEntry, isHostName } from "../../core/config/setting-kind.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { NODE_NAME, PORTS, PROGRAM_ADDONS, SUBNET_MAX } from "./box-layout.ts";
+import { NODE_NAME, PORTS, PROGRAM_ADDONS, PROGRAMS, SUBNET_MAX } from "./box-layout.ts";
 
 /**
  * Kubernetes on a box has two halves. The unprivileged agent (`node/`) decides what should run. A root program (`host/`) applies that, and
@@ -96,6 +96,7 @@ export function apiServerUrls(spec: BoxSpec): ReadonlyMap<string, string> {
 
 /** These parsers throw `bad-request`. */
 export const parseBoxSpec = parser(BOX_SPEC);
+export const parseProgramName = parser(v.picklist(PROGRAMS));
 export const parseVolumeName = parser(text("pvc- followed by the UID of a claim", /^pvc-[0-9a-f-]{36}$/));
 export const parseExportRequest = parser(object({ name: v.string(), omitted: v.array(v.string()) }));
 

@@ -3,6 +3,7 @@ import { pipeline, Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { responseTo } from "../../platform/async/http-response.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { ProgramName } from "./box-layout.ts";
 import type { BoxSpec } from "./box-spec.ts";
 import { HOST_SOCKET } from "./installation.ts";
 
@@ -12,6 +13,9 @@ export interface HostVerbs {
   readonly apply: BoxSpec;
   /** Stops all programs and pods. Images and volumes stay. */
   readonly stop: null;
+  readonly "count-restarts": null;
+  /** Returns the error with which a program last exited. If that error names a damaged file that the program can do without, deletes it. */
+  readonly repair: ProgramName;
   /** Imports the archives of `IMAGES_DIRECTORY` that are new or changed. */
   readonly "import-images": null;
   /** Imports the hidden file `.NAME` in `IMAGES_DIRECTORY`. If that succeeds, renames it to `NAME`. */
@@ -33,9 +37,17 @@ export interface HostVerbs {
 }
 
 interface HostResults {
+  readonly "count-restarts": readonly Restarts[];
+  readonly repair: string;
   readonly "keep-images": readonly Image[];
   readonly "list-blobs": readonly string[];
   readonly "keep-image-archives": readonly string[];
+}
+
+export interface Restarts {
+  readonly name: ProgramName;
+  /** How often the program has been restarted after it exited by itself or was killed. */
+  readonly total: number;
 }
 
 export interface Image {

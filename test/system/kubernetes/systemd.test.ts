@@ -151,7 +151,7 @@ t.test("the packages, on Debian with systemd", async (t) => {
       await shows(
         one,
         "trivet status",
-        /shop-1: kube-proxy is not ready .*\n.* journalctl -u trivet-kube@kube-proxy/,
+        /shop-1: kube-proxy keeps restarting.*no-such-flag.*\n.* journalctl -u trivet-kube@kube-proxy/,
       ),
     );
     t.match(await sh(one, "journalctl -u trivet-kube@kube-proxy"), "no-such-flag");

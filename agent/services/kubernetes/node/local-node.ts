@@ -7,12 +7,13 @@ import { unlessMissing } from "../../../platform/files/directory.ts";
 import { findMount } from "../../../platform/files/system-files.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { KubernetesAuthority } from "../authority.ts";
-import { CONTROLLERS, PORTS, PROGRAMS, type ProgramName } from "../box-layout.ts";
+import { CONTROLLERS, KUBELET_DIRECTORY, PORTS, PROGRAMS, type ProgramName } from "../box-layout.ts";
 import type { BoxSpec } from "../box-spec.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
 import type { BoxState } from "../report.ts";
 import { unhealthy } from "../report.ts";
 import { ADDON_LABEL, LocalAddons } from "./addons.ts";
+import { CrashLoops } from "./crash-loops.ts";
 import { KubeClient, KubeMirror } from "./kube-client.ts";
 import { BOX_LABEL, LocalPath } from "./local-path.ts";
 import {
@@ -58,7 +59,7 @@ const START_MS = 90_000;
 /** If a kubelet that was ready stays unready for this long, its pods are moved. */
 const HUNG_MS = 30_000;
 /** The kubelet and containerd write to these directories. */
-const DIRECTORIES = [STATE_DIRECTORY, "/var/lib/kubelet"];
+const DIRECTORIES = [STATE_DIRECTORY, KUBELET_DIRECTORY];
 /**
  * How long the agent waits for a starting kubelet to create its own Node. A Node that the agent creates has no capacity at first, which
  * would make the kubelet reject its pods.
@@ -89,6 +90,7 @@ export class LocalNode {
   readonly addons: LocalAddons;
   readonly #options: LocalNodeOptions;
   readonly #health: ProgramHealth;
+  readonly #crashLoops: CrashLoops;
   readonly #nodes: KubeMirror<Node, Node>;
   readonly #pods: KubeMirror<Pod, LocalPod>;
   #lastReadyMs: number;
@@ -109,7 +111,8 @@ export class LocalNode {
     const parts = { ...options, client: this.client };
     this.storage = new LocalPath({ ...parts, name });
     this.addons = new LocalAddons(parts);
-    this.#health = new ProgramHealth(this.client);
+    this.#crashLoops = new CrashLoops(options);
+    this.#health = new ProgramHealth(this.client, this.#crashLoops);
     this.#nodes = new KubeMirror({
       ...parts,
       path: "/api/v1/nodes",
@@ -168,6 +171,7 @@ export class LocalNode {
   stateWith(hasControllers: boolean): BoxState {
     const isNodeReady = this.#unreadyReason === null;
     const running = PROGRAMS.filter((name) => {
+      if (this.#crashLoops.has(name)) return false;
       if (name === "addons") return this.addons.working.length > 0;
       if (name === "containerd") return isNodeReady && this.#health.isRunning("kubelet");
       return expectedPrograms(hasControllers).includes(name) && this.#health.isRunning(name);
@@ -205,6 +209,7 @@ export class LocalNode {
       check,
       this.#health.isSteady ? CHECK_MS : RECHECK_MS,
     );
+    this.#crashLoops.reconcile(!this.isSteady || this.#unreadyReason !== null);
     reconciler.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
     reconciler.ensure("read the Secrets", null, () => this.#checkSecrets(), CHECK_MS);
     const isWell = this.#unreadyReason === null && this.#health.isRunning("kubelet");
@@ -347,11 +352,13 @@ interface Down {
 
 class ProgramHealth {
   readonly #client: KubeClient;
+  readonly #crashLoops: CrashLoops;
   /** The result of each program's last check, which is null if it passed. */
-  #results = new Map<CheckedProgram, Down | null>();
+  #results = new Map<ProgramName, Down | null>();
 
-  constructor(client: KubeClient) {
+  constructor(client: KubeClient, crashLoops: CrashLoops) {
     this.#client = client;
+    this.#crashLoops = crashLoops;
   }
 
   /** True if all programs have passed their last check. */
@@ -360,17 +367,22 @@ class ProgramHealth {
   }
 
   isRunning(name: CheckedProgram): boolean {
+    if (this.#crashLoops.has(name)) return false;
     const down = this.#results.get(name);
     return down === null || (down !== undefined && down.failuresLeft > 0);
   }
 
-  /** Returns one problem for each program that has been down since `beforeMs` or earlier. */
+  /** Returns one problem for each program that keeps restarting, or has been down since `beforeMs` or earlier. */
   problems(beforeMs: number): readonly Problem[] {
-    return [...this.#results].flatMap(([name, down]) =>
-      down !== null && down.sinceMs <= beforeMs
-        ? [unhealthy(`${name} is not ready (${down.reason}).`, `See: journalctl -u trivet-kube@${name}`)]
-        : [],
-    );
+    return PROGRAMS.flatMap((name) => {
+      const [error, down] = [this.#crashLoops.errorOf(name), this.#results.get(name)];
+      const remedy = `See: journalctl -u trivet-kube@${name}`;
+      if (error !== null && (down || this.#crashLoops.has(name)))
+        return [unhealthy(`${name} keeps restarting. Its last error: ${error}`, remedy)];
+      return down && down.sinceMs <= beforeMs
+        ? [unhealthy(`${name} is not ready (${down.reason}).`, remedy)]
+        : [];
+    });
   }
 
   /** Checks these programs, and forgets all others. */
