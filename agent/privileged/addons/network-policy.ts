@@ -50,6 +50,8 @@ export const startNetworkPolicy: StartAddon = (context) => {
   });
   let isWorking = false;
   let rejected: readonly string[] = [];
+  /** The policies that the table was last built from. The mirror replaces a policy's object when it changes. */
+  let installed: Cluster["policies"] = [];
   return () => {
     if (!policies.isKnown || !namespaces.isKnown || !pods.isKnown) return { isWorking };
     const local = pods.all.filter(({ node }) => node === context.name);
@@ -57,7 +59,15 @@ export const startNetworkPolicy: StartAddon = (context) => {
     const isolation = buildIsolation(cluster, context.ranges, context.subnet);
     const { allowances, oversized } = buildAllowances(cluster);
     const update = async (): Promise<void> => {
-      rejected = await install(isolation, allowances);
+      try {
+        rejected = await install(isolation, allowances);
+        installed = cluster.policies;
+      } catch (error) {
+        // The old table stays. If no policy is new, the pods may have changed, which concerns all policies.
+        const missing = cluster.policies.filter((policy) => !installed.includes(policy));
+        rejected = describeUnenforced(missing.length > 0 ? missing : cluster.policies, error);
+        throw error;
+      }
     };
     const state = context.reconciler.ensure(
       "update the firewall",
@@ -112,8 +122,7 @@ async function install(
         const half = Math.floor(some.length / 2);
         await bisect(some.slice(0, half));
         await bisect(some.slice(half));
-      } else
-        rejected.push(...some.map(({ id }) => describeFailure(id, messageOf(error).replace(/\n.*/s, ""))));
+      } else rejected.push(...some.map(({ id }) => describeFailure(id, firstLineOf(error))));
     }
   };
   await load(allowances, false).catch(async () => {
@@ -127,4 +136,14 @@ async function install(
 
 function describeFailure(id: string, reason: string): string {
   return `Cannot install the NetworkPolicy ${id}, so it isolates its pods and allows nothing. ${reason}. Simplify or delete the policy.`;
+}
+
+function describeUnenforced([first, ...more]: Cluster["policies"], error: unknown): readonly string[] {
+  if (first === undefined) return [];
+  const subject = more.length > 0 ? `${first.id} and ${more.length} more are` : `${first.id} is`;
+  return [`The NetworkPolicy ${subject} not enforced, because ${firstLineOf(error)}`];
+}
+
+function firstLineOf(error: unknown): string {
+  return messageOf(error).replace(/\n.*/s, "");
 }
