@@ -127,6 +127,8 @@ export class KubernetesBox implements Service {
   #local: LocalNode | null = null;
   #spared: LocalPods["spared"] = null;
   #state = NOTHING_RUNS;
+  /** The name of the last box that was seen to run the controllers. */
+  #controllersBox: string | null = null;
   /** While `leaving`, the other boxes may remove this box from the roster at any time, and it must not add itself back. */
   #leave: "draining" | "leaving" | null = null;
 
@@ -328,9 +330,19 @@ export class KubernetesBox implements Service {
       .slice(0, PROBLEMS_MAX)
       .map((problem) => ({ ...problem, text: problem.text.slice(0, PROBLEM_LENGTH_MAX) }));
     this.#state = { ...state, problems: shown };
+    this.#logControllers();
     const isSteady =
       this.#local?.isSteady === true && !reconciler.hasFailures && !failover.takeovers.isWaiting;
     return isSteady ? STEADY_MS : BUSY_MS;
+  }
+
+  #logControllers(): void {
+    const [holder, ...more] = [...this.#states].filter(([, { hasControllers }]) => hasControllers);
+    const [from, to] = [this.#controllersBox, holder && this.#roster?.boxes[holder[0]]?.name];
+    if (to === undefined || to === from || more.length > 0) return;
+    if (from !== null)
+      this.#options.logger.log("info", "The Kubernetes controllers have moved.", { from, to });
+    this.#controllersBox = to;
   }
 
   /** Keeps this box's roster entry up to date. Returns the programs' configuration, or null until the box is listed and has its keys. */
