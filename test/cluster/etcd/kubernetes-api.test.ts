@@ -224,6 +224,11 @@ t.test("reconcileCluster() installs admission policies that protect the boxes", 
   for (const [advice, object] of Object.entries(harmful))
     t.match(await until(advice, DEADLINE_MS, () => refusalOf(object)), advice);
   for (const object of [onPort(8080), onNodePort(30_002)]) t.equal(await refusalOf(object), null);
+
+  await client.patch(DEFAULT, { metadata: { labels: { "trivet/system-priority": "true" } } });
+  const critical = podOf("new", { priorityClassName: "system-cluster-critical" });
+  await until("the label counts", DEADLINE_MS, async () => (await refusalOf(critical)) === null || null);
+  t.match(await refusalOf(harmful["can mount the box's own disk"]), "own disk", "it allows nothing else");
 });
 
 t.test("the add-on metrics does not report that it works before kubectl can find its API", async (t) => {

@@ -110,6 +110,8 @@ async function removeBox(
 
 const RBAC = "rbac.authorization.k8s.io";
 const ENFORCE = "pod-security.kubernetes.io/enforce";
+/** A namespace with this label may use the system priority classes, and still has Pod Security. */
+const SYSTEM_PRIORITY = "trivet/system-priority";
 const NAMESPACE = "trivet";
 /** Pods reach SQL at `https://sql.trivet`. */
 export const SQL_NAMES = ["", ".svc", ".svc.cluster.local"].map((end) => `sql.${NAMESPACE}${end}`);
@@ -182,9 +184,9 @@ function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
     pod: "dyn(object).spec.?template.spec.orValue(object.spec)",
     containers: "variables.pod.containers + variables.pod.?initContainers.orValue([])",
     isPrivileged: `request.namespace == 'kube-system' || namespaceObject.metadata.?labels[?'${ENFORCE}'].orValue('') == 'privileged'`,
+    mayPreempt: `variables.isPrivileged || namespaceObject.metadata.?labels[?'${SYSTEM_PRIORITY}'].orValue('') == 'true'`,
   };
   const isReserved = `p.protocol == 'TCP' && p.?hostPort.orValue(0) in [${ports.join()}]`;
-  const advice = `Label the namespace ${ENFORCE}=privileged to allow this.`;
   return policy(
     "trivet-workloads",
     { apiGroups: ["", "apps", "batch"], operations: ["CREATE", "UPDATE"], resources },
@@ -200,12 +202,12 @@ function workloadPolicy(ports: readonly number[]): readonly Manifest[] {
         {
           expression:
             "variables.isPrivileged || !variables.pod.?volumes.orValue([]).exists(v, has(v.fc) || has(v.iscsi))",
-          message: `An fc or iscsi volume can mount the box's own disk. ${advice}`,
+          message: `An fc or iscsi volume can mount the box's own disk. Label the namespace ${ENFORCE}=privileged to allow this.`,
         },
         {
           expression:
-            "variables.isPrivileged || !variables.pod.?priorityClassName.orValue('').startsWith('system-')",
-          message: `A system priority can evict the pods of all namespaces. ${advice}`,
+            "variables.mayPreempt || !variables.pod.?priorityClassName.orValue('').startsWith('system-')",
+          message: `A system priority can evict the pods of all namespaces. Label the namespace ${SYSTEM_PRIORITY}=true to allow this.`,
         },
       ],
     },
