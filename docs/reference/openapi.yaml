@@ -2822,6 +2822,7 @@ components:
         - kubernetes-is-not-healthy
         - the-recovery-key-is-not-exported
         - an-add-on-is-disabled
+        - kubernetes-versions-differ
         - a-box-ignores-its-address-range
         - failover-does-not-work
         - a-table-is-not-captured

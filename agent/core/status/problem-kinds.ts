@@ -260,6 +260,11 @@ export const PROBLEM_KINDS = {
     remedy: "Run `trivet addon enable NAME`.",
     deskRemedy: "Run `trivet --site SITE addon enable NAME`.",
   },
+  "kubernetes-versions-differ": {
+    severity: "notice",
+    remedy: "Install the same version of trivet-kubernetes on all boxes.",
+    deskRemedy: "Roll out the newer version of trivet-kubernetes.",
+  },
   "a-box-ignores-its-address-range": {
     severity: "notice",
     remedy: "Give the box the same range as the cluster.",

@@ -8,7 +8,8 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { type ChannelDocument, parseChannel } from "../../services/fleet/document/channel-document.ts";
 import { signJson } from "../../services/fleet/signature.ts";
-import { KUBERNETES_PACKAGE, minorOf } from "../../services/update/readiness.ts";
+import { minorOf } from "../../services/kubernetes/versions.ts";
+import { KUBERNETES_PACKAGE } from "../../services/update/readiness.ts";
 import { type Listed, listArtifact, withSoftware } from "../fleet/build-artifact.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
 

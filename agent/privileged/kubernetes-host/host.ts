@@ -57,7 +57,7 @@ import {
   type Program,
   type ProgramFile,
 } from "./programs.ts";
-import { requireTool } from "./run-tool.ts";
+import { requireTool, runTool } from "./run-tool.ts";
 import { type Supervisor, SYSTEMD } from "./supervisor.ts";
 
 /** Holds the current `BoxSpec`, which `trivet kubeconfig` reads. */
@@ -227,6 +227,7 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
   const verbs: Readonly<Record<keyof HostVerbs, Handler>> = {
     apply: withLock(box, (spec) => applySpec(host, parseBoxSpec(spec))),
     stop: withLock(box, () => stopKubernetes(host)),
+    "read-version": async () => (await runTool("kubelet", ["--version"])).replace("Kubernetes", "").trim(),
     "count-restarts": () => host.supervisor.countRestarts(),
     repair: withLock(box, (name) => repairProgram(host, parseProgramName(name))),
     "import-images": withLock(images, importImages),

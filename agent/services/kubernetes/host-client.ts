@@ -13,6 +13,8 @@ export interface HostVerbs {
   readonly apply: BoxSpec;
   /** Stops all programs and pods. Images and volumes stay. */
   readonly stop: null;
+  /** Returns the version of the installed Kubernetes, such as `v1.34.3`. */
+  readonly "read-version": null;
   readonly "count-restarts": null;
   /** Returns the error with which a program last exited. If that error names a damaged file that the program can do without, deletes it. */
   readonly repair: ProgramName;
@@ -39,6 +41,7 @@ export interface HostVerbs {
 interface HostResults {
   readonly "count-restarts": readonly Restarts[];
   readonly repair: string;
+  readonly "read-version": string;
   readonly "keep-images": readonly Image[];
   readonly "list-blobs": readonly string[];
   readonly "keep-image-archives": readonly string[];

@@ -8,6 +8,7 @@ import { announcedProblems, findPreventing, summarize } from "../../core/status/
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Manifest } from "../fleet/artifact.ts";
 import type { BoxReport } from "../kubernetes/report.ts";
+import { minorOf } from "../kubernetes/versions.ts";
 
 /** Pure decisions about whether a box may be updated now. */
 
@@ -83,10 +84,4 @@ export function planMinorUpgrade(
     );
   const own = minorOf(boxes.find((box) => box.nodeId === nodeId)?.version ?? "");
   return { needsDrain: own !== null && next > own, needsBackup: next > highest };
-}
-
-/** Returns the minor version of a Kubernetes release or package, such as 34 for `v1.34.3`, or null. */
-export function minorOf(version: string): number | null {
-  const [, minor] = /^v?1\.(\d+)\./.exec(version) ?? [];
-  return minor === undefined ? null : Number(minor);
 }

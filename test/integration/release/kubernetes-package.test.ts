@@ -1,5 +1,5 @@
 import { execFileSync, spawnSync } from "node:child_process";
-import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
+import { appendFileSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
 import { makePackages, writeArchives } from "../../harness/archives.ts";
@@ -78,7 +78,12 @@ t.test("the package refuses to skip a minor version", async (t) => {
   await makePackages(directory, "--arch", "amd64");
   execFileSync("dpkg-deb", ["--control", packagesIn(directory)[0] ?? "", join(directory, "control")]);
   const preinst = (...args: readonly string[]) =>
-    spawnSync(join(directory, "control/preinst"), args, { encoding: "utf8" });
+    spawnSync(join(directory, "control/preinst"), args, {
+      encoding: "utf8",
+      env: { ...process.env, DPKG_ROOT: directory },
+    });
+  t.match(preinst("upgrade", "1.33.4+0.1.0", "1.35.0+0.1.0"), { status: 0 }, "unless it has never run");
+  mkdirSync(join(directory, "var/lib/trivet-kubernetes/containerd"), { recursive: true });
   t.match(preinst("upgrade", "1.33.4+0.1.0", "1.35.0+0.1.0"), {
     status: 1,
     stderr: /from 1.33 to 1.34 first/,

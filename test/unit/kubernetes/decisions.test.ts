@@ -78,6 +78,18 @@ t.test("withBox() gives each box a permanent, unique name and subnet", async (t)
     t.match(name, NODE_NAME);
 });
 
+t.test("withBox() admits a new box only within one minor version of all others", async (t) => {
+  const enter = (roster: Roster, nodeId: string, minor: number | null): Roster =>
+    withBox(roster, { nodeId, name: nodeId, address: null, ports: [], minor });
+  const mixed = enter(enter(EMPTY_ROSTER, A, 34), B, 35);
+  t.strictSame(
+    [null, 33, 34, 35, 36].map((minor) => enter(mixed, C, minor).boxes[C]?.minor),
+    [undefined, undefined, 34, 35, undefined],
+  );
+  t.equal(enter(mixed, A, null), mixed, "an agent that has just started keeps its entry");
+  t.equal(enter(mixed, B, 36).boxes[B]?.minor, 36, "a box that has been admitted keeps running");
+});
+
 t.test("withBox() says when there is no subnet left", async (t) => {
   let roster = EMPTY_ROSTER;
   const add = (nth: number): Roster =>

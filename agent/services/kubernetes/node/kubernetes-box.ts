@@ -27,6 +27,7 @@ import { callHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";
 import { unhealthy } from "../report.ts";
+import { findMixedVersions, findSkew, minorOf } from "../versions.ts";
 import { enabledAddons } from "./addons.ts";
 import {
   addMetrics,
@@ -127,6 +128,8 @@ export class KubernetesBox implements Service {
   #local: LocalNode | null = null;
   #spared: LocalPods["spared"] = null;
   #state = NOTHING_RUNS;
+  /** The minor version of the installed Kubernetes, or null until it is known. */
+  #minor: number | null = null;
   /** The name of the last box that was seen to run the controllers. */
   #controllersBox: string | null = null;
   /** While `leaving`, the other boxes may remove this box from the roster at any time, and it must not add itself back. */
@@ -170,6 +173,7 @@ export class KubernetesBox implements Service {
     return [
       ...this.#assess().problems,
       ...findIgnoredRanges(roster, wantedRanges(this.#options.settings)),
+      ...findMixedVersions(Object.values(roster.boxes)),
       ...(this.#local?.addons.disabled ?? []),
       ...this.#secretKeys.problems(roster),
     ];
@@ -288,6 +292,13 @@ export class KubernetesBox implements Service {
     return findOverlaps(roster, wantedRanges(this.#options.settings), this.#hostNetwork.links ?? []);
   }
 
+  /** Why the roster does not admit this box's version of Kubernetes, if it does not. */
+  get #skew(): readonly Problem[] {
+    const boxes = this.#roster?.boxes ?? {};
+    if (this.#minor === null || boxes[this.#options.nodeId]?.minor !== undefined) return [];
+    return [findSkew(Object.values(boxes), this.#minor) ?? []].flat();
+  }
+
   get #states(): BoxStates {
     const { nodeId: self, bus, failover, clusterId } = this.#options;
     const states = new Map([[self, this.#state]]);
@@ -307,12 +318,17 @@ export class KubernetesBox implements Service {
     const hostNetwork = this.#hostNetwork;
     reconciler.ensure("read the network configuration", null, () => hostNetwork.readNetwork(), READ_MS);
     reconciler.ensure("scan for image archives", null, () => hostNetwork.readArchives(), READ_MS);
+    reconciler.ensure("read the version of Kubernetes", null, () => this.#readVersion());
     const [roster, clusterId] = [this.#roster, this.#options.clusterId()];
     let hasControllers = this.#state.hasControllers;
     if (hostNetwork.links !== null && roster !== null && clusterId !== null) {
       const status = this.#options.status();
       const installation = this.#enrol(roster, clusterId, status);
       if (installation !== null) hasControllers = this.#run(installation, roster, status);
+      else if (this.#skew.length > 0) {
+        this.#stop();
+        hasControllers = false;
+      }
     }
     reconciler.sweep();
     const spared = this.pods?.spared ?? null;
@@ -321,6 +337,7 @@ export class KubernetesBox implements Service {
     const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
     const problems = [
       ...this.#overlaps,
+      ...this.#skew,
       ...hostNetwork.problems(this.#others(roster, this.#states)),
       ...reconciler.problems.map((text) => unhealthy(text)),
       ...state.problems,
@@ -336,6 +353,12 @@ export class KubernetesBox implements Service {
     return isSteady ? STEADY_MS : BUSY_MS;
   }
 
+  async #readVersion(): Promise<void> {
+    const version = await callHost("read-version", null);
+    this.#minor = minorOf(version);
+    if (this.#minor === null) throw new TrivetError("failed", `the kubelet reports "${version}".`);
+  }
+
   #logControllers(): void {
     const [holder, ...more] = [...this.#states].filter(([, { hasControllers }]) => hasControllers);
     const [from, to] = [this.#controllersBox, holder && this.#roster?.boxes[holder[0]]?.name];
@@ -345,7 +368,7 @@ export class KubernetesBox implements Service {
     this.#controllersBox = to;
   }
 
-  /** Keeps this box's roster entry up to date. Returns the programs' configuration, or null until the box is listed and has its keys. */
+  /** Keeps this box's roster entry up to date. Returns the programs' configuration, or null until the box is admitted and has its keys. */
   #enrol(roster: Roster, clusterId: string, status: AgentStatus): Installation | null {
     const { nodeId, settings, objects, reconciler, clock } = this.#options;
     if (!hasStarted(roster) && this.#overlaps.length > 0) return null;
@@ -360,7 +383,14 @@ export class KubernetesBox implements Service {
     });
     const secrets = this.#secrets;
     const secret = secrets.settled();
-    const self = { nodeId, name: settings.name, address, ports: this.#ports, addons: settings.addons };
+    const self = {
+      nodeId,
+      name: settings.name,
+      address,
+      ports: this.#ports,
+      addons: settings.addons,
+      minor: this.#minor,
+    };
     const isEnrolled = known !== undefined && withBox(roster, self) === roster;
     const isCertified = secret === null || secrets.find(roster.authority?.id) === secret;
     if (!(isEnrolled && isCertified) && this.#leave !== "leaving")
@@ -371,7 +401,8 @@ export class KubernetesBox implements Service {
         }),
       );
     const active = secrets.find(roster.authority?.id);
-    if (known === undefined || known.isRetired || roster.authority === null || active === null) return null;
+    if (known?.minor === undefined || known.isRetired || roster.authority === null || active === null)
+      return null;
     const secretKeys = this.#secretKeys.reconcile(roster, active);
     if (secretKeys.length === 0) return null;
     const { id: _, ...certificates } = roster.authority;
@@ -447,6 +478,13 @@ export class KubernetesBox implements Service {
       local.storage.reclaim([...this.#states.keys()]);
     }
     return hasControllers;
+  }
+
+  /** Stops the programs, which still run if this box was a cluster of its own before it joined. */
+  #stop(): void {
+    this.#local?.client.close();
+    this.#local = null;
+    this.#options.reconciler.ensure("stop Kubernetes", null, () => callHost("stop", null));
   }
 
   #install(installation: Installation): LocalNode {

@@ -8,6 +8,7 @@ import { TrivetError } from "../../../platform/trivet-error.ts";
 import { deriveSecret, KubernetesAuthority } from "../authority.ts";
 import { bridgeAddressOf, type Ranges, SUBNET_MAX } from "../box-layout.ts";
 import type { AuthorityCertificates, BoxPlace } from "../box-spec.ts";
+import { findSkew } from "../versions.ts";
 
 /**
  * The boxes that run Kubernetes and their certificate authority, stored as one JSON object in Trivet's replicated store. Each box writes
@@ -37,6 +38,8 @@ export interface StoredKey {
 interface RosterBox extends BoxPlace {
   /** The TCP ports that the box's agent listens on. */
   readonly ports: readonly number[];
+  /** The minor version of its Kubernetes. A box starts Kubernetes only once this is set; see `withBox`. */
+  readonly minor?: number;
   /** Set if Kubernetes was turned off on this box, so that its Node gets deleted. */
   readonly isRetired?: true;
   /** The box's setting `addons`, if it is set. */
@@ -89,7 +92,8 @@ export function withRanges(roster: Roster, ranges: Ranges): Roster {
 
 /**
  * Returns the roster with the box `wanted` added or updated, or the same object if nothing changes. A box keeps its first name and subnet,
- * since a Node cannot be renamed. `address` is null if the box has no network. Throws `failed` if no subnet is left.
+ * since a Node cannot be renamed. `address` is null if the box has no network. A new box gets its `minor` only if that is known, and
+ * is close enough to those of the other boxes. Throws `failed` if no subnet is left.
  */
 export function withBox(
   roster: Roster,
@@ -99,18 +103,22 @@ export function withBox(
     readonly address: string | null;
     readonly ports: readonly number[];
     readonly addons?: readonly string[] | null;
+    readonly minor?: number | null;
   },
 ): Roster {
   const { nodeId, name, address, ports, addons } = wanted;
   const known = roster.boxes[nodeId];
   const others = Object.values(roster.boxes);
   const subnet = known?.subnet ?? freeSubnet(others);
+  const minor = wanted.minor ?? known?.minor;
+  const isAdmitted = minor !== undefined && (known?.minor !== undefined || findSkew(others, minor) === null);
   const box = {
     name: known?.name ?? freeName(name, nodeId, others),
     subnet,
     address: addressOr(address, roster.ranges, subnet),
     ports,
     ...(addons && { addons }),
+    ...(isAdmitted && { minor }),
   };
   if (isDeepStrictEqual(known, box)) return roster;
   return { ...roster, boxes: { ...roster.boxes, [nodeId]: box } };
