@@ -146,7 +146,7 @@ for (const arch of checkArchitectures(flags.arch)) {
   writeImage(directory, PLATFORMS[arch].rootType, image);
   if (!flags.fast) run("xz", "--force", "--threads=0", "-1", image);
   printSize(flags.fast ? image : `${image}.xz`);
-  printSize(writeArtifact(directory, arch));
+  printSize(writeArtifact(directory, arch, packages));
 }
 
 /** @param {Architecture} arch */
@@ -340,8 +340,9 @@ function writeImage(directory, rootType, image) {
  * Returns the path of the artifact.
  * @param {string} directory
  * @param {Architecture} arch
+ * @param {string[]} packages
  */
-function writeArtifact(directory, arch) {
+function writeArtifact(directory, arch, packages) {
   const [slot, artifact] = [
     join(directory, `root_${NUMBER}`),
     join(flags.release, `system-${NUMBER}-${arch}.tvt`),
@@ -349,8 +350,16 @@ function writeArtifact(directory, arch) {
   renameSync(join(directory, "root.img"), slot);
   // A small board unpacks gzip several times faster than xz.
   run("gzip", flags.fast ? "-1" : "-6", slot);
+  // The name of this file tells a box which Kubernetes the system has, so that the box can refuse to skip a minor version.
+  const controls = packages
+    .filter((path) => basename(path).startsWith("trivet-kubernetes_"))
+    .map((path) => {
+      const control = join(directory, `${basename(path, ".deb")}.control`);
+      writeFileSync(control, run("dpkg-deb", "--field", path));
+      return control;
+    });
   trivet(
-    ...["update", "create", artifact, `${slot}.gz`, "--kind", "system", "--compatible", arch],
+    ...["update", "create", artifact, `${slot}.gz`, ...controls, "--kind", "system", "--compatible", arch],
     ...["--name", "system", "--version", `${VERSION}+${NUMBER}`, "--number", `${NUMBER}`],
     ...(flags.key === undefined ? [] : ["--key", flags.key]),
   );

@@ -59,17 +59,24 @@ export function mustMoveVote({ node, members }: AgentStatus, peers: Peers): bool
 
 export const KUBERNETES_PACKAGE = "trivet-kubernetes";
 
+/** Returns the minor version of Kubernetes in an artifact, or null. A system names its version in a file, as a package does. */
+function minorIn({ name, version, files }: Pick<Manifest, "name" | "version" | "files">): number | null {
+  if (name === KUBERNETES_PACKAGE) return minorOf(version);
+  const file = files.find((each) => each.name.startsWith(`${KUBERNETES_PACKAGE}_`));
+  return minorOf(file?.name.split("_")[1] ?? "");
+}
+
 /**
  * Returns whether installing an artifact needs a drain or a backup, which is the case only for a new minor version of Kubernetes. Throws
  * `refused` for a version change that Kubernetes does not support (kubernetes.io/releases/version-skew-policy).
  */
 export function planMinorUpgrade(
-  { name, version }: Pick<Manifest, "name" | "version">,
+  manifest: Pick<Manifest, "name" | "version" | "files">,
   boxes: readonly Pick<BoxReport, "nodeId" | "version">[],
   nodeId: string,
 ): { readonly needsDrain: boolean; readonly needsBackup: boolean } {
   const minors = boxes.flatMap((box) => minorOf(box.version) ?? []);
-  const next = name === KUBERNETES_PACKAGE && minors.length > 0 ? minorOf(version) : null;
+  const next = minors.length > 0 ? minorIn(manifest) : null;
   if (next === null) return { needsDrain: false, needsBackup: false };
   const [lowest, highest] = [Math.min(...minors), Math.max(...minors)];
   if (next < highest)

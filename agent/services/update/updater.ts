@@ -334,9 +334,10 @@ export class Updater {
   /** See `TurnOptions`. Also makes the backup before a new minor version of Kubernetes. */
   async #prepare({ release, drain }: Turn): Promise<void> {
     const { nodeId, kubernetes, database, dataPath } = this.#options;
-    if (!(await this.#staging.isIntact(release))) throw new Error("the file was damaged or deleted");
+    const staged = (await this.#staging.isIntact(release)) && this.#staging.jobOf(release)?.staged;
+    if (!staged) throw new Error("the file was damaged or deleted");
     await this.#untilSpare();
-    if (planMinorUpgrade(release, kubernetes()?.status().boxes ?? [], nodeId).needsBackup) {
+    if (planMinorUpgrade(staged.manifest, kubernetes()?.status().boxes ?? [], nodeId).needsBackup) {
       // Work in a directory, so that the next attempt can delete whatever a crash has left.
       const [path, unfinished] = [join(dataPath, BACKUP_FILE), join(dataPath, `${BACKUP_FILE}.part`)];
       await rm(unfinished, { recursive: true, force: true });

@@ -78,7 +78,7 @@ t.test("the agent may install a newer release or the previous one, but nothing o
 t.test("Kubernetes goes up one minor version at a time", async (t) => {
   const plan = (version: string, ...minors: readonly number[]) =>
     planMinorUpgrade(
-      { name: "trivet-kubernetes", version },
+      { name: "trivet-kubernetes", version, files: [] },
       minors.map((minor, nth) => ({ nodeId: `${nth}`, version: `v1.${minor}.1` })),
       "0",
     );
@@ -87,6 +87,16 @@ t.test("Kubernetes goes up one minor version at a time", async (t) => {
   t.strictSame(plan("1.34.0+0.1.0", 33, 34), { needsDrain: true, needsBackup: false });
   t.throws(() => plan("1.35.0", 34, 33), /Install 1.34 on all boxes first/);
   t.throws(() => plan("1.33.9", 34, 34), /cannot go back/);
+
+  const planSystem = (...names: readonly string[]) =>
+    planMinorUpgrade(
+      { name: "system", version: "0.1.0+5", files: names.map((name) => ({ name, bytes: 1, sha256: "" })) },
+      [{ nodeId: "0", version: "v1.34.3" }],
+      "0",
+    );
+  t.match(planSystem("root_5.gz"), { needsBackup: false });
+  t.match(planSystem("root_5.gz", "trivet-kubernetes_1.35.0+0.1.0_arm64.control"), { needsBackup: true });
+  t.throws(() => planSystem("root_5.gz", "trivet-kubernetes_1.36.0+0.1.0_arm64.control"), /cannot skip/);
 });
 
 t.test("withSoftware() gives each architecture the last artifact that runs on it", async (t) => {
