@@ -1,5 +1,5 @@
-// `npm run deb:kubernetes -- [--arch ARCH]... [--sources FILE] [--cache DIR] [--to DIR]`: downloads upstream's Kubernetes and CoreDNS, and
-// builds a Debian package of them for each architecture.
+// `npm run deb:kubernetes -- [--arch ARCH]... [--sources FILE] [--cache DIR] [--to DIR]`: downloads upstream's Kubernetes, CoreDNS,
+// containerd and runc, and builds a Debian package of them for each architecture.
 import { cpSync, readFileSync, renameSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { buildDeb, fail, makeDirectory, PROJECT, scratchDirectory, VERSION } from "./package.mjs";
@@ -13,7 +13,8 @@ const PROGRAMS = [
   "kubelet",
   "kubectl",
 ];
-/** The flags and settings of `agent/privileged/kubernetes-host/programs.ts` are for these. 1.37 is the last one for containerd 1. */
+const CONTAINERD = ["containerd", "containerd-shim-runc-v2", "ctr"];
+/** The flags and settings of `agent/privileged/kubernetes-host/programs.ts` are for these. */
 const RELEASES = /^v(1\.3[3-7]\.\d+)$/;
 const SOURCES = join(PROJECT, "packaging/kubernetes");
 
@@ -29,6 +30,8 @@ for (const arch of flags.arch) {
   const library = makeDirectory(root, "usr/lib/trivet/kubernetes");
   for (const name of PROGRAMS) renameSync(join(bin, name), join(library, name));
   renameSync(join(unpacked, "coredns"), join(library, "coredns"));
+  for (const name of CONTAINERD) renameSync(join(unpacked, "bin", name), join(library, name));
+  renameSync(join(unpacked, `runc.${arch}`), join(library, "runc"));
   cpSync(join(SOURCES, "reserve-disk.sh"), join(library, "reserve-disk.sh"));
   cpSync(
     join(SOURCES, "networkd.conf"),

@@ -1,7 +1,7 @@
 // Downloads the upstream programs that a release repackages. A file in configs/ lists them. The first download of an archive records
 // upstream's checksum in a lock file beside that list, and later ones must match it.
 import { createHash } from "node:crypto";
-import { createReadStream, existsSync, readFileSync, writeFileSync } from "node:fs";
+import { chmodSync, copyFileSync, createReadStream, existsSync, readFileSync, writeFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { parseArgs } from "node:util";
@@ -36,7 +36,8 @@ export function parseFlags(name) {
 }
 
 /**
- * Unpacks the verified archives of `sources` into one directory, and resolves with its path. `arch` is spelled as upstream does.
+ * Unpacks the verified archives of `sources` into one directory, and resolves with its path. A download that is no archive is a program,
+ * and keeps its name. `arch` is spelled as upstream does.
  * @param {string} arch
  * @param {{ sources: string, cache: string }} options
  */
@@ -54,7 +55,11 @@ export async function unpackUpstream(arch, { sources, cache }) {
       makeDirectory(cache, version),
       lockFile,
     );
-    run("tar", "--no-same-owner", "-xzf", path, "-C", unpacked);
+    if (path.endsWith("gz")) run("tar", "--no-same-owner", "-xzf", path, "-C", unpacked);
+    else {
+      chmodSync(path, 0o755);
+      copyFileSync(path, join(unpacked, basename(path)));
+    }
   }
   return unpacked;
 }

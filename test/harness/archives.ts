@@ -1,6 +1,7 @@
 import { execFile, execFileSync } from "node:child_process";
 import { once } from "node:events";
 import {
+  copyFileSync,
   createReadStream,
   mkdirSync,
   readdirSync,
@@ -22,7 +23,7 @@ const SOURCES = Object.fromEntries(
     readFileSync(projectPath(`configs/${name}`), "utf8"),
   ]),
 );
-const [, COREDNS] = JSON.parse(SOURCES["kubernetes.json"] ?? "");
+const [, COREDNS, CONTAINERD] = JSON.parse(SOURCES["kubernetes.json"] ?? "");
 const [NODE] = JSON.parse(SOURCES["node.json"] ?? "");
 /** This machine's architecture, as Debian names it. */
 export const ARCH = process.arch.replace("x64", "amd64");
@@ -47,7 +48,8 @@ export function writeArchives(
 ): void {
   const unpacked = join(directory, arch);
   const bin = join(unpacked, "kubernetes/server/bin");
-  for (const path of [bin, join(unpacked, "kubernetes/LICENSES")]) mkdirSync(path, { recursive: true });
+  for (const path of [bin, join(unpacked, "kubernetes/LICENSES"), join(unpacked, "bin")])
+    mkdirSync(path, { recursive: true });
   for (const name of SERVER) symlinkSync(pathOf(name), join(bin, name));
   symlinkSync(pathOf("coredns"), join(unpacked, "coredns"));
   writeFileSync(join(bin, "kube-apiserver.docker_tag"), `${version}\n`);
@@ -61,6 +63,15 @@ export function writeArchives(
     pack(unpacked, "kubernetes", server, "sha512").slice(0, 128),
   );
   writeFileSync(join(directory, `${dns}.sha256`), pack(unpacked, "coredns", dns, "sha256"));
+
+  for (const name of ["containerd", "containerd-shim-runc-v2", "ctr"])
+    symlinkSync(pathOf(name), join(unpacked, "bin", name));
+  const runtime = `containerd-static-${CONTAINERD.version}-linux-${arch}.tar.gz`;
+  writeFileSync(join(directory, `${runtime}.sha256sum`), pack(unpacked, "bin", runtime, "sha256"));
+  // runc is a bare program, and one signed file has the checksums of all architectures.
+  copyFileSync(pathOf("runc"), join(directory, `runc.${arch}`));
+  const sums = execFileSync("sh", ["-c", "sha256sum runc.a*"], { cwd: directory, encoding: "utf8" });
+  writeFileSync(join(directory, "runc.sha256sum"), `-----BEGIN PGP SIGNED MESSAGE-----\n\n${sums}`);
 }
 
 /** Does the same for Node, with the one that runs this test. */

@@ -3,7 +3,7 @@ import { delimiter, resolve } from "node:path";
 
 /** Where `test/install-programs` puts the programs from conda-forge, and the previous minor version of Kubernetes. */
 export const [CONDA_BIN, OLDER_CONDA_BIN] = ["/opt/trivet-test/current/bin", "/opt/trivet-test/older/bin"];
-/** Where it puts containerd 2. */
+/** Where it puts containerd 2, which stands in for the one that a release has. */
 export const UNSTABLE_BIN = "/opt/trivet-test/unstable/usr/bin";
 /** Where it puts etcd 3.5, which answers the progress requests that an API server's cache relies on. */
 export const NEWER_ETCD = "/opt/trivet-test/etcd/usr/bin/etcd";
@@ -11,7 +11,7 @@ export const NEWER_ETCD = "/opt/trivet-test/etcd/usr/bin/etcd";
 export const NPM_PACKAGES = "/opt/trivet-test/node_modules";
 
 /** Debian installs servers in a directory that only root has on its PATH. */
-const FOLDERS = [CONDA_BIN, ...(process.env["PATH"] ?? "").split(delimiter), "/usr/sbin"];
+const FOLDERS = [CONDA_BIN, UNSTABLE_BIN, ...(process.env["PATH"] ?? "").split(delimiter), "/usr/sbin"];
 
 /** Returns the path of a program, given its name or an absolute path. Null if it is not installed. */
 export function findProgram(program: string): string | null {

@@ -384,7 +384,7 @@ function addons({
 
 /**
  * Trivet runs its own containerd, so a Docker installation on the same box is unaffected. That is also why NRI is off: both would claim its
- * socket. One file serves all versions, because containerd 2 converts this format, and 1.6 ignores the settings that it lacks.
+ * socket. The file has the format of containerd 1, which `trivet dev` may find on a developer's machine. containerd 2 converts it.
  */
 function containerd({ ranges, subnet }: BoxSpec, host: HostFacts): Program {
   const directory = directoryOf("containerd");

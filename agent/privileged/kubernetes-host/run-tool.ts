@@ -8,7 +8,7 @@ import { promisify } from "node:util";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 
 /** The package trivet-kubernetes installs the upstream programs here. */
-const PACKAGE_DIRECTORY = "/usr/lib/trivet/kubernetes";
+export const PACKAGE_DIRECTORY = "/usr/lib/trivet/kubernetes";
 const DEADLINE_MS = 60_000;
 
 /** Returns the path of a program, or null. Searches the directory of the agent's code, then `PACKAGE_DIRECTORY`, then the PATH. */

@@ -7,7 +7,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { PROGRAMS, type ProgramName } from "../../services/kubernetes/box-layout.ts";
 import type { Restarts } from "../../services/kubernetes/host-client.ts";
 import { directoryOf } from "./programs.ts";
-import { requireTool, runTool } from "./run-tool.ts";
+import { PACKAGE_DIRECTORY, requireTool, runTool } from "./run-tool.ts";
 
 /** Keeps programs running by restarting each one whenever it exits. No method waits until a program is ready. */
 export interface Supervisor {
@@ -53,7 +53,11 @@ function unitName(name: ProgramName): string {
 const RESTART_MS = 2_000;
 const STOP_MS = 10_000;
 const FENCE = fileURLToPath(new URL("./fence.sh", import.meta.url));
-const ENVIRONMENT = { GOGC: "50", MALLOC_ARENA_MAX: "1" };
+const ENVIRONMENT = {
+  GOGC: "50",
+  MALLOC_ARENA_MAX: "1",
+  PATH: `${PACKAGE_DIRECTORY}:${process.env["PATH"]}`,
+};
 
 /** Runs the programs as child processes that log to `/var/log/NAME.log`. Used on boxes without systemd, such as those of `trivet dev`. */
 export class Children implements Supervisor {

@@ -60,7 +60,7 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
       [`${install} --from http://127.0.0.1:1`, /Cannot get SHA256SUMS from http/],
       [`cat ${INSTALL} | sh`, /Pass the URL or the directory/],
       [`cat ${INSTALL} | setpriv --reuid=65534 sh -s -- --from /tmp`, /Run this script as root/],
-      // This host has not downloaded containerd, and cannot reach a mirror.
+      // This host has not downloaded what Kubernetes needs, and cannot reach a mirror.
       [install, /apt cannot get the packages/],
     ] as const;
     const state = () =>

@@ -1,9 +1,8 @@
-import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
 import { projectPath } from "../../harness/project.ts";
 import { SITE, SITE_FLAGS } from "../failover/scene.ts";
-import { baseOf, makeBase } from "../hosts/debian-base.ts";
 import { BUSYBOX } from "./images.ts";
 import { checkNetworkPolicies } from "./network-policy.ts";
 import { type Box, eventually, OWN_DEV, Shop, stepsOf } from "./shop.ts";
@@ -25,15 +24,6 @@ containerEdits:
   mounts: [{ hostPath: /run/libcuda.so, containerPath: /usr/lib/libcuda.so, options: [ro, bind] }]
 END`;
 
-/** CDI needs containerd 1.7. Puts that of Debian 13 first on the PATH. */
-async function useContainerdWithCdi(directory: string): Promise<void> {
-  await makeBase("trixie+kubernetes");
-  mkdirSync(directory);
-  for (const name of ["containerd", "containerd-shim-runc-v2", "ctr"])
-    symlinkSync(join(baseOf("trixie+kubernetes"), "usr/bin", name), join(directory, name));
-  process.env["PATH"] = `${directory}:${process.env["PATH"]}`;
-}
-
 /** Returns a file of `examples/`, with the test's image. */
 function example(name: string): string {
   return readFileSync(projectPath(`examples/${name}`), "utf8").replace(/image: \S+/, `image: ${BUSYBOX}`);
@@ -42,7 +32,6 @@ function example(name: string): string {
 t.test("add-ons", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
   t.teardown(() => shop.close());
-  await useContainerdWithCdi(join(shop.directory, "bin"));
   const [one, two, three] = shop.boxes as [Box, Box, Box];
   const flags = [
     ...SITE_FLAGS,

@@ -15,7 +15,7 @@ import { messageOf } from "../../../agent/platform/trivet-error.ts";
 import { CONTAINERD_SOCKET } from "../../../agent/privileged/kubernetes-host/images.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
 import { logPath } from "../../harness/logs.ts";
-import { CONDA_BIN, needPrograms } from "../../harness/programs.ts";
+import { CONDA_BIN, needPrograms, UNSTABLE_BIN } from "../../harness/programs.ts";
 import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
 import { Customer } from "./customer.ts";
 import { writeBusyboxImage } from "./images.ts";
@@ -31,7 +31,7 @@ export const OWN_DEV =
   "mkdir /run/dev; mount -t tmpfs dev /run/dev; cp -ax /dev/. /run/dev; mount --rbind /dev/pts /run/dev/pts; mount --rbind /run/dev /dev";
 
 // A box looks for the Kubernetes programs on the PATH.
-process.env["PATH"] = `${CONDA_BIN}:${process.env["PATH"]}`;
+process.env["PATH"] = `${CONDA_BIN}:${UNSTABLE_BIN}:${process.env["PATH"]}`;
 
 /** Polls `poll` until it resolves with something other than null or false. On a timeout, reports the last failure. */
 export async function eventually<T>(

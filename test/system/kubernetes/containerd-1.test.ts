@@ -1,23 +1,22 @@
 import { join } from "node:path";
 import { t } from "tap";
-import { needPrograms, UNSTABLE_BIN } from "../../harness/programs.ts";
+import { UNSTABLE_BIN } from "../../harness/programs.ts";
 import { serveImage, writeBusyboxImage } from "./images.ts";
 import { type Box, Shop } from "./shop.ts";
 import { listOf, podOf, podSpecOf } from "./workloads.ts";
 
-/** Long enough that containerd's progress display would cut it short. */
 const IMAGE = "registry.example.com/shop/point-of-sale/till:2";
 
-needPrograms(join(UNSTABLE_BIN, "containerd"));
-process.env["PATH"] = `${UNSTABLE_BIN}:${process.env["PATH"]}`;
+// Without the package trivet-kubernetes, `trivet dev --kubernetes` uses the distribution's containerd.
+process.env["PATH"] = process.env["PATH"]?.replace(`${UNSTABLE_BIN}:`, "");
 
-t.test("boxes with containerd 2 import, share and pull images, and run them", async (t) => {
+t.test("boxes with containerd 1 import, share and pull images, and run them", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2"]);
   t.teardown(() => shop.close());
   const [one, two] = shop.boxes as [Box, Box];
   for (const box of shop.boxes) box.boot();
   await one.untilHealthy(2);
-  t.match(await one.kubectl("get nodes -o wide --no-headers"), /containerd:\/\/2\..*\n.*containerd:\/\/2\./);
+  t.match(await one.kubectl("get nodes -o wide --no-headers"), /containerd:\/\/1\..*\n.*containerd:\/\/1\./);
 
   const archive = join(shop.directory, "till.tar");
   writeBusyboxImage(archive, IMAGE, "imported");
