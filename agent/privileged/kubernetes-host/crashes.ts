@@ -1,4 +1,4 @@
-import { readdir, rm } from "node:fs/promises";
+import { readdir, rename, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -8,6 +8,8 @@ import { EXITED, type Supervisor } from "./supervisor.ts";
 /** The start of an error from klog, Go's runtime, a flag parser or Node, or the level of one from containerd. */
 const ERROR = /^(?:[EF]\d{4} |panic: |fatal error: |\w*Error\b)|level=fatal/;
 const KLOG_HEADER = /^[EF]\d{4} [^\]]*\] /;
+/** For this long after a repair, the last error may still be about the old file, although the kubelet has written a sound one. */
+const REPAIRED_MS = 30_000;
 
 /** See `HostVerbs`. */
 export async function repairProgram(
@@ -15,7 +17,7 @@ export async function repairProgram(
   name: ProgramName,
 ): Promise<string> {
   const error = findLastError(await supervisor.readLog(name));
-  if (name === "kubelet") await deleteCheckpoints(error, logger);
+  if (name === "kubelet") await setCheckpointsAside(error, logger);
   return error;
 }
 
@@ -35,10 +37,13 @@ export function findLastError(log: string): string {
  * The kubelet refuses to start with a damaged checkpoint, and asks a person to delete it. That is safe, because a checkpoint only records
  * which resources the running pods were given, and the kubelet rebuilds it.
  */
-async function deleteCheckpoints(error: string, logger: Logger): Promise<void> {
+async function setCheckpointsAside(error: string, logger: Logger): Promise<void> {
   const files = (await unlessMissing(readdir(KUBELET_DIRECTORY))) ?? [];
   for (const file of files.filter((each) => each.endsWith("_state") && error.includes(each))) {
-    await rm(join(KUBELET_DIRECTORY, file), { recursive: true, force: true });
-    logger.log("warn", "Deleted a checkpoint that the kubelet cannot read.", { file });
+    const path = join(KUBELET_DIRECTORY, file);
+    const earlier = await unlessMissing(stat(`${path}.damaged`));
+    if (earlier && Math.abs(Date.now() - earlier.ctimeMs) < REPAIRED_MS) continue;
+    await rename(path, `${path}.damaged`);
+    logger.log("warn", "Set aside a checkpoint that the kubelet cannot read.", { file });
   }
 }

@@ -16,7 +16,7 @@ export interface HostVerbs {
   /** Returns the version of the installed Kubernetes, such as `v1.34.3`. */
   readonly "read-version": null;
   readonly "count-restarts": null;
-  /** Returns the error with which a program last exited. If that error names a damaged file that the program can do without, deletes it. */
+  /** Returns the error with which a program last exited. If that error names a damaged file that the program can do without, moves it away. */
   readonly repair: ProgramName;
   /** Imports the archives of `IMAGES_DIRECTORY` that are new or changed. */
   readonly "import-images": null;
