@@ -177,6 +177,7 @@ function followFleet(context: Context, node: Node, updates: UpdateService, later
     bus: node.network.bus,
     objects: datastore.objects,
     stream: datastore.stream,
+    clusterClock: membership.clusterClock,
     serveApi: (socket, operator) => {
       const api = later.api();
       if (api === null) socket.destroy();

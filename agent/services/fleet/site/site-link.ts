@@ -50,6 +50,8 @@ export interface LinkOptions extends Context {
   readonly nodeName: string;
   readonly clusterId: () => string | null;
   readonly stream: StreamService;
+  /** The clock that dates the stream's messages. If omitted, that is this box's own. */
+  readonly clusterClock?: Context["clock"];
   /** Returns the current value of the `fleet-keepalive` setting. If omitted, the default is used. */
   readonly keepaliveS?: () => number;
 }
@@ -214,10 +216,11 @@ export class SiteLink {
     const { send } = desiredState(documentContents(known), { ...enrolment, node: null });
     const scope = this.#options.scope.child();
     const publish = (packet: Buffer): void => this.#uplink?.send("data", packet);
+    const clock = this.#options.clusterClock ?? this.#options.clock;
     this.#sending = {
       etag,
       scope,
-      sender: new DataSender({ ...this.#options, scope, enrolment, send, publish }),
+      sender: new DataSender({ ...this.#options, scope, clock, enrolment, send, publish }),
     };
   }
 
