@@ -104,6 +104,13 @@ export class HeadOffice {
     return JSON.parse(output).version;
   }
 
+  /** Runs the collector until the test ends. Without it, a site turns `degraded` after ten minutes. */
+  collect(t: Test): void {
+    const [program = "", ...args] = [...this.#place.enter, process.execPath, BUNDLE, "fleet", "collect"];
+    const child = spawn(program, [...args, "--into", "-"], { cwd: this.directory, stdio: "ignore" });
+    t.teardown(() => child.kill() && once(child, "exit"));
+  }
+
   /** `directives` go into nginx's `server` block. */
   async startWebServer(directives = ""): Promise<void> {
     const temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(

@@ -75,6 +75,7 @@ t.test("a fleet of three sites updates its agents", async (t) => {
     pilot.untilAll("three vote", ({ cluster }) => cluster.failuresTolerated === 1);
 
   for (const site of sites) await site.install(office, [makePackage("deb")]);
+  office.collect(t);
   await untilHighlyAvailable();
   for (const site of sites) await site.startSelling();
 
