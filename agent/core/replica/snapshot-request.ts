@@ -67,9 +67,10 @@ export function snapshotSources(request: SnapshotRequest, member: RequestingMemb
   const leader = request.reason === "behind" ? request.leader : member.leader;
   const others =
     request.reason === "diverged"
-      ? referenceSources(request.reference, member).map(nodeIdOf)
-      : [...[...membersOf(member.configuration)].map(nodeIdOf), ...member.replicaNodes];
-  const nodes = leader === null ? others : [nodeIdOf(leader), ...others];
+      ? referenceSources(request.reference, member)
+      : membersOf(member.configuration);
+  const nodes = [...(leader === null ? [] : [leader]), ...others].map(nodeIdOf);
+  if (request.reason === "empty") nodes.push(...member.replicaNodes);
   // Exclude this node, which may still be in the configuration under an earlier member ID.
   return [...new Set(nodes)].filter((node) => node !== nodeIdOf(member.id));
 }

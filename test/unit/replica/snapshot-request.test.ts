@@ -90,3 +90,10 @@ t.test("chooseSource() returns to the leader after each other source", async (t)
   t.equal(chooseSource([A], 1), A);
   t.equal(chooseSource([], 1), undefined);
 });
+
+t.test("only a member that has lost its databases asks nodes that are not known to be members", async (t) => {
+  const configuration = { voters: [], outgoing: [], learners: [] };
+  const alone = { ...MEMBER, leader: null, configuration, replicaNodes: [A] };
+  t.strictSame(snapshotSources({ reason: "empty" }, alone), [A]);
+  t.strictSame(snapshotSources({ reason: "doubtful" }, alone), [], "that node may have no data either");
+});
