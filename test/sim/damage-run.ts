@@ -3,7 +3,7 @@ import { check } from "./checks/violation.ts";
 import { createCalmSite, isWhole } from "./model/calm-site.ts";
 import { SimRandom } from "./model/sim-random.ts";
 import type { Site, SiteBox } from "./model/site-box.ts";
-import { SiteStory } from "./model/site-story.ts";
+import { POLL_MS, SiteStory } from "./model/site-story.ts";
 
 /** About 50 sales of this size fill a log, so the logs begin at many different entries. */
 const SALE_BYTES = 2_000;
@@ -17,7 +17,7 @@ const DAY_MS = 24 * 3_600_000;
  * One box of three is dead, a power cut damages the databases of the second, and the third may have missed some sales.
  *
  * - If the third box's log reaches the start of the second's, the site sells again without a person.
- * - Otherwise the site waits, says that it has no quorum, and sells again once the dead box is back.
+ * - Otherwise nobody is elected. The site says that it has no quorum, and sells again once the dead box is back.
  * - No acknowledged sale is lost, and the second box stays the same member.
  *
  * Resolves with the failure, or null.
@@ -62,8 +62,11 @@ class DamageRun {
 
       const [soundLog, damagedLog] = [sound, damaged].map(({ process }) => process?.status.raft);
       if (Number(soundLog?.lastIndex) < Number(damagedLog?.firstIndex) - 1) {
+        for (let leftMs = 2 * TIMEOUT_MS; leftMs > 0; leftMs -= POLL_MS) {
+          check(story.leader !== sound, () => `box ${sound.number} is elected without acknowledged sales`);
+          await story.sleep(POLL_MS);
+        }
         const isLost = sound.process?.status.cluster.failuresTolerated === -1;
-        await this.#tryRead(sound);
         story.expect(isLost, "the sound box reports a quorum, so it cannot be recovered");
         dead.start();
       }
