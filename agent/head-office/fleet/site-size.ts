@@ -22,7 +22,11 @@ export function readBoxesFlag(args: ParsedArguments): number | undefined {
 }
 
 /** Returns the size with which the site was enrolled, or a larger one if `report` shows that it has grown. Throws a `UsageError`. */
-export function sizeOfSite({ sites }: Fleet, site: string, report: FleetReport | null): number {
+export function sizeOfSite(
+  { sites }: Pick<Fleet, "sites">,
+  site: string,
+  report: FleetReport | null,
+): number {
   const enrolled = parseBoxes(
     sites[site]?.boxes ?? DEFAULT_BOXES,
     `"boxes" of site ${site} in ${FLEET_FILE}`,

@@ -254,6 +254,22 @@ t.test("damaged data is repaired automatically", async (t) => {
     await untilHealthy();
   });
 
+  await t.test("one node's log and another node's database are damaged: both are repaired", async (t) => {
+    const sound = await cluster.untilLed();
+    const badLog = other(cluster, [sound]);
+    const badDatabase = other(cluster, [sound, badLog]);
+    const { memberId } = (await badDatabase.status()).node;
+    // A log that starts at a recent snapshot has too few entries to damage.
+    await write(sound, 3);
+    await cluster.untilEqual();
+    await Promise.all(cluster.agents.map((agent) => agent.stop()));
+    await flipInLog(badLog.directory);
+    await spoil(join(badDatabase.directory, "app.db"));
+    for (const agent of cluster.agents) agent.start();
+    await untilHealthy();
+    t.equal((await badDatabase.status()).node.memberId, memberId, "an intact log keeps its member");
+  });
+
   await t.test("the only sound database lacks acknowledged writes: the site waits", async (t) => {
     const victim = await cluster.untilLed();
     const behind = other(cluster, [victim]);

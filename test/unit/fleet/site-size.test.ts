@@ -1,10 +1,9 @@
 import { t } from "tap";
-import type { Fleet } from "../../../agent/head-office/fleet/directory/fleet-file.ts";
 import { sizeOfSite } from "../../../agent/head-office/fleet/site-size.ts";
 import { parseReport } from "../../../agent/services/fleet/site/fleet-report.ts";
 
 function sizeOf(enrolled: unknown, reported: number): number {
-  const fleet = { sites: { "0421": { key: "", boxes: enrolled } } } as unknown as Fleet;
+  const fleet = JSON.parse(JSON.stringify({ sites: { "0421": { key: "", boxes: enrolled } } }));
   const boxes = Array.from({ length: reported }, () => ({ name: "till" }));
   return sizeOfSite(
     fleet,

@@ -22,7 +22,7 @@ interface Sent {
 
 const BUSY = new TrivetError("store-busy", "Not applied.");
 
-function setUp(t: Test) {
+function setUp(t: Test, flowOf = (name: string): string => (/[A-Z]/.test(name) ? "range" : "")) {
   const clock = new ManualClock();
   const sent: Sent[] = [];
   const ends: Record<string, string> = {};
@@ -49,7 +49,7 @@ function setUp(t: Test) {
             kind: "kv",
             method: "put",
             request: Buffer.alloc(bytes, name),
-            scans: /[A-Z]/.test(name) ? "range" : "",
+            scans: flowOf(name),
           },
           new Deadline(clock, timeoutMs),
         )
@@ -190,4 +190,14 @@ t.test("once a batch is cut short or slow, each flow has batches of its own", as
   t.equal(await after(50), "ABaC BC a D E F b", "a flow that has reached its limit holds up no other");
   sent[1]?.apply();
   t.match(await after(50), / b G$/);
+});
+
+t.test("many flows together leave sessions for the other kinds of writes", async (t) => {
+  const { sent, write, after } = setUp(t, (name) => name);
+  write("abcdefghijklmnopqrstuvwxyz");
+  await after(0);
+  sent[0]?.apply(1);
+  t.match(await after(100), /z b c d e f g h i j k l m n o p q$/);
+  sent[1]?.apply();
+  t.match(await after(50), / q r$/);
 });

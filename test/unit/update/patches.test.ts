@@ -1,6 +1,7 @@
 import { t } from "tap";
 import { describePatches } from "../../../agent/cli/format-status.ts";
 import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
+import type { StoredObject } from "../../../agent/core/store/data/objects.ts";
 import type { Installed } from "../../../agent/services/fleet/artifact-policy.ts";
 import { planUpdates } from "../../../agent/services/update/plan.ts";
 import { buildUpdateReport, NO_UPDATES } from "../../../agent/services/update/report.ts";
@@ -81,14 +82,15 @@ t.test("patches that wait for a mirror are tried rarely, and hold back no other 
   t.strictSame(plan([OLDER, TILL], []), [TILL.version, OLDER.version]);
 
   const clock = new ManualClock();
-  let body: Uint8Array | undefined;
-  const objects = {
-    get: async () => ({ object: { body, revision: 1 } }),
-    write: async ([write]: readonly { readonly body: Uint8Array }[]) => {
-      body = write?.body;
-      return { revision: 1 };
+  let object: StoredObject | null = null;
+  const objects: StateStore = {
+    get: async () => ({ object, revision: 1 }),
+    write: async ([write]) => {
+      if (write?.kind === "put")
+        object = { ...write.key, body: write.body, uid: "", revision: 1, createdRevision: 1 };
+      return { revision: 1, uids: [] };
     },
-  } as unknown as StateStore;
+  };
   const candidates: Candidate[] = [{ release: OLDER, drain: true, path: "" }];
   const tried: string[] = [];
   const turns = new Turns({

@@ -18,15 +18,16 @@ const OVERTAKE_MS = 50;
 /** After a round with this many writers, the next batch waits up to `lingerMs` for as many, because busy clients write again at once. */
 const LINGER_WRITERS_MIN = 4;
 /**
- * More than one batch is in flight only while a batch is slow. `inFlightMax` applies to each flow. The stream has only one batch: a sale then
- * waits for at most one batch of messages from each box, and a box's steps are applied in order. The stream does not linger, because devices
- * send at their own pace.
+ * More than one batch is in flight only while a batch is slow. Each needs one of the node's sessions, so `inFlightMax` leaves some for the
+ * other kinds. The stream has only one batch: a sale then waits for at most one batch of messages from each box, and a box's steps are applied
+ * in order. The stream does not linger, because devices send at their own pace.
  */
 const PACE = {
-  sql: { inFlightMax: 4, lingerMs: 2 },
-  kv: { inFlightMax: 4, lingerMs: 2 },
+  sql: { inFlightMax: 16, lingerMs: 2 },
+  kv: { inFlightMax: 16, lingerMs: 2 },
   stream: { inFlightMax: 1, lingerMs: 0 },
 };
+const IN_FLIGHT_PER_FLOW_MAX = 4;
 
 interface WriteBatcherOptions extends Pick<Context, "scope" | "clock"> {
   readonly of: Write["kind"];
@@ -66,6 +67,8 @@ export class WriteBatcher {
   #newest: { readonly sentMs: number } | null = null;
   #linger = { writers: 0, endMs: 0 };
   #isFlushDue = false;
+  /** True if the leader has left writes of a batch. They are sent again at once. */
+  #wasCutShort = false;
 
   constructor(options: WriteBatcherOptions) {
     this.#options = options;
@@ -87,9 +90,16 @@ export class WriteBatcher {
   get #sendMs(): number {
     // A closed scope has no timers, so no write may wait. `propose` knows which error they get.
     if (this.#options.scope.isClosed) return Number.NEGATIVE_INFINITY;
-    if (!this.#waiting.some(this.#hasRoom())) return Number.POSITIVE_INFINITY;
+    if (this.#freeSlots === 0 || !this.#waiting.some(this.#hasRoom())) return Number.POSITIVE_INFINITY;
+    if (this.#wasCutShort) return Number.NEGATIVE_INFINITY;
     if (this.#newest !== null) return this.#newest.sentMs + OVERTAKE_MS;
     return this.#waiting.length < this.#linger.writers ? this.#linger.endMs : Number.NEGATIVE_INFINITY;
+  }
+
+  /** How many more batches may be in flight. */
+  get #freeSlots(): number {
+    const { of, scope } = this.#options;
+    return scope.isClosed ? Number.POSITIVE_INFINITY : PACE[of].inFlightMax - this.#inFlight.size;
   }
 
   #schedule(): void {
@@ -117,15 +127,16 @@ export class WriteBatcher {
 
   /** Returns a test for whether a write's flow may send another batch. */
   #hasRoom(): (waiting: Waiting) => boolean {
-    const { of, scope } = this.#options;
+    const { scope } = this.#options;
     const flows = scope.isClosed ? [] : [...this.#inFlight].map(([first]) => first?.flow);
-    return ({ flow }) => flows.filter((each) => each === flow).length < PACE[of].inFlightMax;
+    return ({ flow }) => flows.filter((each) => each === flow).length < IN_FLIGHT_PER_FLOW_MAX;
   }
 
   #takeBatches(): readonly (readonly Waiting[])[] {
     const ready = this.#waiting.filter(this.#hasRoom());
-    const groups = this.#inFlight.size === 0 ? [ready] : groupByFlow(ready);
-    const batches = groups.map((group) =>
+    const groups = this.#inFlight.size > 0 || this.#wasCutShort ? groupByFlow(ready) : [ready];
+    this.#wasCutShort = false;
+    const batches = groups.slice(0, this.#freeSlots).map((group) =>
       group.slice(
         0,
         batchLength(group, ({ write }) => write),
@@ -147,18 +158,20 @@ export class WriteBatcher {
     this.#schedule();
   }
 
-  /** Resolves once every write of the batch is settled. */
   async #send(batch: readonly Waiting[]): Promise<void> {
     if (batch.length > 1) {
       // mark: write-batcher: writes share a batch
     }
     this.#inFlight.add(batch);
-    const left = withoutExpired(await this.#attempt(batch), this.#options.notStarted);
+    const left = await this.#attempt(batch);
     this.#inFlight.delete(batch);
-    const resent = groupByFlow(left).map((group) => this.#send(group));
-    // This flow may have room again, although its round goes on.
+    if (left.length > 0) {
+      this.#waiting.unshift(...left);
+      this.#expiresMs = earliestMs(this.#waiting);
+      this.#wasCutShort = true;
+    }
+    // There is room for another batch, although this round may go on.
     if (this.#inFlight.size > 0) this.#schedule();
-    await Promise.all(resent);
   }
 
   /** Proposes the writes as one batch, and settles those that it can. Returns the others, which are certain not to have been applied. */

@@ -1,6 +1,7 @@
 import type { Clock, Timer } from "../../../platform/clock.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
+import { flowOf, proposalsOf, type Submission } from "../proposal.ts";
 
 /** Requests are rejected this long before their deadline, so that the caller gets a definite error before its own timeout fires. */
 const MARGIN_MS = 3;
@@ -31,10 +32,18 @@ interface Waiting<Result> {
   readonly reject: (error: unknown) => void;
 }
 
-/** Requests that wait to enter the leader's log, first in, first out. A request is rejected if it is still waiting at its deadline. */
-export class ProposalQueue<Request extends { readonly deadline: Deadline }, Result> {
+/**
+ * Requests that wait to enter the leader's log, first in, first out. The exception is a flow (see `flowOf`) that has just had a slow write: it
+ * goes to the back. A request is rejected if it is still waiting at its deadline.
+ */
+export class ProposalQueue<
+  Request extends { readonly proposal: Submission; readonly deadline: Deadline },
+  Result,
+> {
   readonly #options: ProposalQueueOptions;
   readonly #waiting = new Map<Request, Waiting<Result>>();
+  /** The flow of the latest slow write, until the queue is empty. */
+  #slowFlow: string | null = null;
 
   constructor(options: ProposalQueueOptions) {
     this.#options = options;
@@ -91,18 +100,26 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
     this.#take(request)?.reject(error);
   }
 
-  /** Moves the matching requests behind all others, and keeps their order. */
-  moveToBack(matches: (request: Request) => boolean): void {
-    for (const [request, waiting] of [...this.#waiting].filter(([request]) => matches(request))) {
+  /** Moves the requests of a flow behind all others, and keeps their order. Call this once a slow write of that flow has been applied. */
+  giveWay(slowFlow: string): void {
+    // mark: replica: a slow write's flow gives way to the others
+    this.#slowFlow = this.size > 0 ? slowFlow : null;
+    for (const [request, waiting] of [...this.#waiting].filter(([request]) => this.isSlow(request))) {
       this.#waiting.delete(request);
       this.#waiting.set(request, waiting);
     }
+  }
+
+  /** True if the request has a write of the flow that has last given way. */
+  isSlow({ proposal }: Request): boolean {
+    return this.#slowFlow !== null && proposalsOf(proposal).some((each) => flowOf(each) === this.#slowFlow);
   }
 
   #take(request: Request): Waiting<Result> | undefined {
     const waiting = this.#waiting.get(request);
     waiting?.timer.cancel();
     this.#waiting.delete(request);
+    if (this.size === 0) this.#slowFlow = null;
     return waiting;
   }
 }

@@ -111,8 +111,8 @@ interface Entering {
  * wait until the log is applied -> dry run of the queued batches -> append the writes that passed -> ...
  *
  * An etcd request that scans a range needs no dry run, because the store limits it, but it too waits until the log is applied. So at most
- * one slow write is in the log at a time. Afterwards its flow (see `flowOf`) goes to the back of the queue, and a write of another flow waits
- * for only one of them. All other commands, and plain inserts (see `insertedBytesMax`), wait for nothing but a dry run in progress.
+ * one slow write is in the log at a time, and then the other flows go first (see `ProposalQueue`). All other commands, and plain inserts (see
+ * `insertedBytesMax`), skip the queue unless a dry run is in progress or the log is full.
  *
  * Only the front of a batch enters the log, up to the first write that is refused. The sender learns this from the result, and sends the
  * rest again (see `WriteBatcher`).
@@ -132,8 +132,6 @@ export class Proposer {
   #isDraining = false;
   /** Non-null while a batch is waiting for its dry run or running it. Aborting the controller cancels the dry run. */
   #dryRunning: AbortController | null = null;
-  /** The flow of the latest slow write, until the queue is empty. */
-  #slowFlow: string | null = null;
   /** The index of the last entry that this member proposed and that may change the schema. */
   #schemaIndex = 0;
 
@@ -275,28 +273,12 @@ export class Proposer {
         const slowFlow = await (this.#needsDryRun(request)
           ? this.#testAndAppend(request)
           : this.#appendUntested(request));
-        if (slowFlow !== null) await this.#giveWay(slowFlow, request.term);
+        if (slowFlow !== null) await this.#settled(request.term).finally(() => this.#queue.giveWay(slowFlow));
       } catch (error) {
         this.#queue.reject(request, error);
       }
     }
     this.#isDraining = false;
-    this.#slowFlow = null;
-  }
-
-  /** Waits until a slow write is applied, and then lets all other flows go first. Cheap commands enter the log meanwhile. */
-  async #giveWay(slowFlow: string, term: number): Promise<void> {
-    // mark: replica: a slow write's flow gives way to the others
-    this.#slowFlow = slowFlow;
-    try {
-      await this.#settled(term);
-    } finally {
-      this.#queue.moveToBack((request) => this.#isSlow(request));
-    }
-  }
-
-  #isSlow({ proposal }: Request): boolean {
-    return this.#slowFlow !== null && proposalsOf(proposal).some((each) => flowOf(each) === this.#slowFlow);
   }
 
   /** Appends a command that needs no dry run. If it has a scan, which may be slow, resolves with the scan's flow. */
@@ -348,7 +330,7 @@ export class Proposer {
    */
   #listCandidates(first: SqlRequest): readonly Candidate[] {
     const [candidates, timeMs] = [[] as Candidate[], this.#timeMs()];
-    const mayJoin = (request: Request): boolean => this.#isSlow(first) || !this.#isSlow(request);
+    const mayJoin = (request: Request): boolean => this.#queue.isSlow(first) || !this.#queue.isSlow(request);
     let bytes = 0;
     for (const request of [...this.#queue.requests()].filter(isSqlWrite).filter(mayJoin)) {
       try {
