@@ -76,3 +76,6 @@ export function formatTimeStamp(wallMs: number): string {
 export function parseTimeStamp(stamp: string): number {
   return Date.parse(stamp.replace(/^(\d{4})(\d\d)(\d\dT\d\d)(\d\d)(\d\dZ)$/, "$1-$2-$3:$4:$5"));
 }
+
+/** A lower bound for the current time, in milliseconds since 1970, because this code did not exist before then. */
+export const EARLIEST_MS = Date.UTC(2026, 0);

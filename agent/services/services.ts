@@ -74,7 +74,7 @@ export async function startServices(core: Core): Promise<void> {
     if (service !== null) services.add(name, service);
     return service;
   };
-  /** For a service that compares the time of day with the timestamps of writes. */
+  /** For a service that compares the time of day with the timestamps of writes, or acts for the whole cluster. */
   const onClusterTime = (context: Context): Context => ({
     ...context,
     clock: node.cluster.membership.clusterClock,
@@ -99,14 +99,16 @@ export async function startServices(core: Core): Promise<void> {
     runKubernetes(context, node, { serveSql, failover, updates }),
   );
   await add("kubernetes cleanup", (context) => retireKubernetes(context, node));
-  backups.push(await add("backups", (context) => makeBackups(context, node)));
+  backups.push(await add("backups", (context) => makeBackups(onClusterTime(context), node)));
   const { objects, stream } = core.cluster.datastore;
   await add("stream", (context) => new ClusterStream({ ...context, settings, stream, status: node.status }));
   // The fleet may set `backup-to` at any time, so poll the setting and start the offsite backups once it appears.
   const awaitingSetting = scope.child();
   awaitingSetting.every(SETTING_POLL_MS, async () => {
     if (settings.backupTo === null) return;
-    backups.push(await add("offsite backups", (context) => uploadBackups(context, node, fleet)));
+    backups.push(
+      await add("offsite backups", (context) => uploadBackups(onClusterTime(context), node, fleet)),
+    );
     void awaitingSetting.close();
   });
   services.add("disk", { nodeProblems: (name) => findDiskFaults(name, core.box.scoreCard.measures) });

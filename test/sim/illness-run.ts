@@ -50,6 +50,7 @@ class IllnessRun {
 
   async #pickStory(): Promise<void> {
     const { boxes } = this.#site;
+    if (this.#random.isTrue(0.25)) await this.#deposeLeader();
     const chosen = (this.#random.isTrue(0.75) && this.#story.leader) || this.#random.pick(boxes);
     const others = boxes.filter((box) => box !== chosen);
     const oneIll = () => this.#withOneIll(chosen, others);
@@ -60,6 +61,17 @@ class IllnessRun {
       () => this.#withSlowLeaders(),
     ]);
     await story();
+  }
+
+  /** The leader has a slow link until it resigns. That must not affect what follows. */
+  async #deposeLeader(): Promise<void> {
+    const { leader } = this.#story;
+    if (!leader) return;
+    this.#delay(leader, 200);
+    for (let leftMs = RECOVERY_MS; leftMs > 0 && this.#story.leader === leader; leftMs -= POLL_MS)
+      await this.#story.sleep(POLL_MS);
+    this.#delay(leader, 0);
+    await this.#story.sleep(2 * RECOVERY_MS);
   }
 
   async #withOneIll(ill: SiteBox, sound: readonly SiteBox[]): Promise<void> {

@@ -105,7 +105,7 @@ export class Follower implements Role {
     this.#assertKept(message.commit);
     this.#core.commitTo(message.commit);
     if (message.isForked) this.#core.forkedTerm = message.term;
-    this.#core.pace.follow(message);
+    this.#core.pace.follow(message, this.#core.nowMs);
     this.#pings =
       message.wantsPings && this.#core.isVoter ? (this.#pings ?? new Pings(this.#core, to)) : null;
     this.#pings?.sendIfDue();

@@ -29,7 +29,7 @@ const ELECTION_PER_MEASURED = 10;
 const GROWTH_MAX = 1.25;
 
 /** See `Pace.isUnderSuspicion`. */
-const SUSPICION_MS = 300_000;
+const SUSPICION_MS = { quiet: 10_000, max: 300_000 };
 
 /**
  * Adapts the election timeout to the speed of the network and the disks.
@@ -45,7 +45,8 @@ export class Pace {
   readonly #configured: Timing;
   #timing: Timing;
   #isSlow = false;
-  #suspicionEndMs = Number.NEGATIVE_INFINITY;
+  /** When this member resigned, and when a leader has last had a high latency since then. */
+  #suspicion: { readonly sinceMs: number; lastMs: number } | null = null;
 
   constructor(configured: Timing) {
     this.#configured = configured;
@@ -69,22 +70,32 @@ export class Pace {
   /**
    * True for a while after this member was slow as the leader, unless the next leader finds it slow too. The cause may then have been the
    * leader's work itself, which slows down whichever member leads. This member therefore helps no other leader to resign, or leadership
-   * would go round in circles.
+   * would go round in circles. The suspicion ends early once the next leader has shown that it can do that work at a normal latency.
    */
   isUnderSuspicion(nowMs: number): boolean {
-    return nowMs < this.#suspicionEndMs;
+    if (this.#suspicion === null) return false;
+    const { sinceMs, lastMs } = this.#suspicion;
+    return nowMs < Math.min(sinceMs + SUSPICION_MS.max, lastMs + SUSPICION_MS.quiet);
   }
 
   /** Call when this member stops leading while it is slow. */
   resigned(nowMs: number): void {
     this.#isSlow = true;
-    this.#suspicionEndMs = nowMs + SUSPICION_MS;
+    this.#suspicion = { sinceMs: nowMs, lastMs: nowMs };
   }
 
   /** Adopts the election timeout that the leader has announced, and the leader's verdict on this member. */
-  follow({ electionMs, isSlow = false }: Pick<HeartbeatRequest, "electionMs" | "isSlow">): void {
+  follow(
+    {
+      electionMs,
+      isSlow = false,
+      wantsPings,
+    }: Pick<HeartbeatRequest, "electionMs" | "isSlow" | "wantsPings">,
+    nowMs: number,
+  ): void {
     this.#isSlow = isSlow;
-    if (isSlow) this.#suspicionEndMs = Number.NEGATIVE_INFINITY;
+    if (isSlow || !this.isUnderSuspicion(nowMs)) this.#suspicion = null;
+    if (wantsPings && this.#suspicion !== null) this.#suspicion.lastMs = nowMs;
     this.#set(Math.max(electionMs, ELECTION_PER_MEASURED * this.writes.typicalMs));
   }
 

@@ -80,6 +80,9 @@ export function flowOf(proposal: Proposal): string {
   return [...new Set(proposal.traits.map(({ fingerprint }) => fingerprint))].join(";");
 }
 
+/** How many flows a node remembers as fast. */
+export const FLOWS_KEPT = 256;
+
 /** The request with which a follower forwards a command. Only the leader of `term` may accept it. */
 export const PROPOSE_REQUEST = struct<{
   readonly term: number;

@@ -138,10 +138,7 @@ export interface ClockState {
 function addClockProblems({ offMs, apartMs, steppedBackMs }: ClockState, add: AddProblem): void {
   if (offMs !== 0) {
     const off = `${describeTime(Math.abs(offMs))} ${offMs > 0 ? "ahead of" : "behind"}`;
-    add(
-      "a-clock-is-wrong",
-      `This node's clock is ${off} the cluster's time, so this node avoids becoming the leader.`,
-    );
+    add("a-clock-is-wrong", `This node's clock is ${off} the cluster's time.`);
   }
   if (apartMs !== 0)
     add(

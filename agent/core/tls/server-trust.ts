@@ -11,6 +11,7 @@ import {
 } from "node:tls";
 import { promisify } from "node:util";
 import { Semaphore } from "../../platform/async/semaphore.ts";
+import { EARLIEST_MS } from "../../platform/clock.ts";
 import { isClockSynchronized } from "../../platform/process/clock-sync.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 
@@ -21,8 +22,6 @@ import { messageOf } from "../../platform/trivet-error.ts";
  * all its certificates have started. That moment is never before the clock's time, so the check never forgives an expiry.
  */
 
-/** A lower bound for the current time, because this code did not exist before then. */
-const EARLIEST_MS = Date.UTC(2026, 0);
 const CHAIN_LENGTH_MAX = 8;
 const OPENSSL_MS = 10_000;
 /** Any server can present a certificate from the future, so only one check at a time may start processes. */

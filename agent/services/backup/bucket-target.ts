@@ -11,7 +11,7 @@ import type { DatabaseService } from "../../core/datastore/sql-service.ts";
 import type { AgentStatus } from "../../core/status/agent-status.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { responseTo } from "../../platform/async/http-response.ts";
-import { formatTimeStamp } from "../../platform/clock.ts";
+import { type Clock, formatTimeStamp } from "../../platform/clock.ts";
 import { json, object, text, uint } from "../../platform/encoding/codec.ts";
 import type { Scratch } from "../../platform/files/scratch-directory.ts";
 import { invariant } from "../../platform/invariant.ts";
@@ -104,7 +104,7 @@ export class BucketTarget implements BackupTarget {
 
   /** Creates, encrypts and uploads one backup. Resolves with the name of the new file. */
   async #upload(bucket: URL, recipient: string, atMs: number): Promise<string> {
-    const { database, scratch, settings, status, proxy, scope } = this.#options;
+    const { database, scratch, settings, status, proxy, scope, clock } = this.#options;
     const [plain, encrypted] = [await scratch.nextPath(), await scratch.nextPath()];
     // The name includes the cluster id, to distinguish sites that share a bucket prefix, and a rebuilt site from its predecessor.
     const name = `${settings.cluster}-${formatTimeStamp(atMs)}-${status().cluster.id?.slice(0, 8)}.db.gz.age`;
@@ -114,7 +114,12 @@ export class BucketTarget implements BackupTarget {
       // S3 needs the length and the hash in advance, so the file is encrypted before the upload begins.
       const bytes = await scratch.write(encrypted, encryptAge(recipient, readGzipped(plain)));
       await scratch.remove(plain);
-      await putObject(url, bucket, { path: encrypted, bytes }, { proxy: proxy(), signal: scope.signal });
+      await putObject(
+        url,
+        bucket,
+        { path: encrypted, bytes },
+        { proxy: proxy(), signal: scope.signal, clock },
+      );
       return name;
     } finally {
       await Promise.all([plain, encrypted].map((path) => scratch.remove(path)));
@@ -132,7 +137,11 @@ export async function putObject(
   url: string,
   login: URL,
   file: { readonly path: string; readonly bytes: number },
-  { proxy, signal }: { readonly proxy: string | null; readonly signal: AbortSignal },
+  {
+    proxy,
+    signal,
+    clock,
+  }: { readonly proxy: string | null; readonly signal: AbortSignal; readonly clock: Pick<Clock, "wallMs"> },
 ): Promise<void> {
   const [sha256, md5] = [createHash("sha256"), createHash("md5")];
   for await (const piece of createReadStream(file.path)) for (const hash of [sha256, md5]) hash.update(piece);
@@ -141,6 +150,7 @@ export async function putObject(
     method: "PUT",
     url,
     service: "s3",
+    datetime: formatTimeStamp(clock.wallMs()),
     // A bucket with Object Lock refuses an upload without Content-MD5.
     headers: { "x-amz-content-sha256": sha256.digest("hex"), "content-md5": md5.digest("base64") },
     accessKeyId: decodeURIComponent(login.username),

@@ -62,11 +62,18 @@ t.test("however many expensive writes one client sends, another's write waits fo
     flood(t, (agent) => txn(agent, { compare: [{ ...below("many"), target: 0, result: 1, version: 0 }] })),
   );
 
+  const compute = async (agent: AgentProcess, nth: number, name: string): Promise<boolean> => {
+    const numbers = `WITH RECURSIVE ${name}(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM ${name} WHERE i < ${40 * KEYS + nth})`;
+    const sql = `UPDATE stock SET count = (${numbers} SELECT count(*) FROM ${name}) WHERE item = 'rice'`;
+    return (await agent.execute([sql])).results?.[0]?.rows_affected === 1;
+  };
   await t.test("SQL that computes for long, on the same table as the sales", (t) =>
-    flood(t, async (agent, nth) => {
-      const numbers = `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${40 * KEYS + nth})`;
-      const sql = `UPDATE stock SET count = (${numbers} SELECT count(*) FROM n) WHERE item = 'rice'`;
-      return (await agent.execute([sql])).results?.[0]?.rows_affected === 1;
-    }),
+    flood(t, (agent, nth) => compute(agent, nth, "numbers")),
   );
+
+  await t.test("such SQL in which every statement is different", async (t) => {
+    // These floods can be told only from statements that have run at their normal speed.
+    for (const sell of Object.values(sales)) await sell();
+    await flood(t, (agent, nth) => compute(agent, nth, `numbers${nth}`));
+  });
 });

@@ -62,26 +62,20 @@ t.test("wrong clocks", async (t) => {
   };
   const isNear = (offS: number, wantedS: number): boolean => Math.abs(offS - wantedS) < HOUR_S / 2;
 
-  await t.test(
-    "a leader whose clock jumps transfers leadership to a node with a correct clock",
-    async (t) => {
-      const leader = await cluster.untilLed();
-      await setClock(leader.name, HOUR_S);
-      const status = await leader.untilStatus("another one leads", ({ raft, node, problems }) => {
-        return (
-          raft.leader !== null && raft.leader.nodeId !== node.id && ownProblems({ node, problems }).length > 0
-        );
-      });
-      t.match(ownProblems(status), [/^This node's clock is 1 h ahead of the cluster's time/]);
-      t.match(await runTrivet(["status", "--check", "--api", leader.url]), {
-        code: 3,
-        stdout: /^degraded: 3 of 3 voters, tolerates 1 more failure\n.*#a-clock-is-wrong$/ms,
-      });
-      t.ok(isNear(await offBy(), 0));
-      await setClock(leader.name, 0);
-      await leader.untilStatus("it reports no problems", (status) => ownProblems(status).length === 0);
-    },
-  );
+  await t.test("a leader whose clock jumps takes the time of the others", async (t) => {
+    const leader = await cluster.untilLed();
+    await setClock(leader.name, HOUR_S);
+    const status = await leader.untilStatus("reports it", (status) => ownProblems(status).length > 0);
+    t.match(ownProblems(status), [/^This node's clock is 1 h ahead of the cluster's time/]);
+    t.equal(status.raft.role, "leader", "a clock does not decide who leads");
+    t.match(await runTrivet(["status", "--check", "--api", leader.url]), {
+      code: 3,
+      stdout: /^degraded: 3 of 3 voters, tolerates 1 more failure\n.*#a-clock-is-wrong$/ms,
+    });
+    t.ok(isNear(await offBy(), 0));
+    await setClock(leader.name, 0);
+    await leader.untilStatus("it reports no problems", (status) => ownProblems(status).length === 0);
+  });
 
   await t.test("the cluster's time recovers after all clocks were wrong, and sessions survive", async (t) => {
     const { session } = await first.post("/db/session", "");

@@ -196,6 +196,7 @@ const file = { path: join(t.testdir({ backup: "data" }), "backup"), bytes: 4 };
 const upload = (scheme: string) =>
   repeated((host, signal) =>
     putObject(`${scheme}://${host}/bucket/backup`, new URL(`${scheme}://a:b@${host}`), file, {
+      clock: { wallMs: Date.now },
       proxy: null,
       signal,
     }),

@@ -1,8 +1,8 @@
 import type { Clock, Timer } from "../../../agent/platform/clock.ts";
 import type { World } from "./world.ts";
 
-/** The initial wall time of all nodes. The exact date does not matter. */
-const WALL_START_MS = 1_700_000_000_000;
+/** The initial wall time of all nodes. Any date after `EARLIEST_MS` would do. */
+const WALL_START_MS = 1_800_000_000_000;
 
 /**
  * The clock of one node. It runs a little fast or slow, and its wall time jumps. While the node is paused (by SIGSTOP or a busy

@@ -53,8 +53,16 @@ export const MEMBERSHIP_MUTATIONS: readonly Mutation[] = [
     file: "core/raft/pace.ts",
     seeds: 300,
     stops: true,
-    find: "return nowMs < this.#suspicionEndMs;",
+    find: "if (this.#suspicion === null) return false;",
     replace: "return false;",
+  },
+  {
+    name: "keep an ill leader because the previous one was ill for a moment",
+    file: "core/raft/pace.ts",
+    seeds: 600,
+    stops: true,
+    find: "lastMs + SUSPICION_MS.quiet",
+    replace: "Infinity",
   },
   {
     name: "never raise the timeout for a slow box that the quorum needs",

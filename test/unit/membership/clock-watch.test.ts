@@ -6,6 +6,7 @@ import { MemoryNetwork } from "../../harness/store/memory-network.ts";
 import { testScope } from "../../harness/test-scope.ts";
 
 const HOUR_MS = 3_600_000;
+const TRUE_MS = Date.UTC(2027, 0);
 
 /** Nodes whose wall clocks are ahead by configurable amounts. */
 class Clocks {
@@ -15,6 +16,7 @@ class Clocks {
   readonly watches: readonly ClockWatch[];
   readonly said: string[] = [];
   readonly synchronized = new Set<number>();
+  readonly down = new Set<string>();
   /** How far the last write was ahead of the true time when the nodes started. */
   writtenAheadMs = -HOUR_MS;
 
@@ -24,17 +26,16 @@ class Clocks {
     this.watches = ids.map((nodeId, nth) => {
       const clock: Clock = {
         nowMs: () => this.#time.nowMs() + 1_000 * nth,
-        wallMs: () => 1_000 * HOUR_MS + this.#time.nowMs() + (this.aheadMs[nth] ?? 0),
+        wallMs: () => TRUE_MS + this.#time.nowMs() + (this.aheadMs[nth] ?? 0),
         setTimer: (delayMs, callback) => this.#time.setTimer(delayMs, callback),
         defer: (callback) => this.#time.defer(callback),
       };
-      const others = (): readonly string[] => ids.filter((id) => id !== nodeId);
+      const others = (): readonly string[] => ids.filter((id) => id !== nodeId && !this.down.has(id));
       const logger = { log: (_: string, text: string) => this.said.push(`${nodeId}: ${text}`) };
       return new ClockWatch({
         bus: this.network.transportOf(nodeId),
-        nodeId,
         others,
-        lastWriteMs: () => 1_000 * HOUR_MS + this.writtenAheadMs,
+        lastWriteMs: () => TRUE_MS + this.writtenAheadMs,
         isLeader: () => nth === 0,
         isClockSynchronized: async () => this.synchronized.has(nth),
         scope: testScope(clock),
@@ -51,7 +52,7 @@ class Clocks {
 
   /** How far the cluster's time is off at the leader, in minutes. */
   get ahead(): number {
-    const trueMs = 1_000 * HOUR_MS + this.#time.nowMs();
+    const trueMs = TRUE_MS + this.#time.nowMs();
     return Math.round(((this.watches[0]?.wallMs() ?? 0) - trueMs) / 60_000) + 0;
   }
 
@@ -73,8 +74,6 @@ t.test("ClockWatch identifies a wrong clock once most other nodes agree on a dif
   t.strictSame(clocks.off, [0, 0, 600]);
   await clocks.pass(70_000);
   t.strictSame(clocks.off, [0, 0, 600]);
-  t.not(clocks.watches[0]?.offMs("2"), 0, "and the others know it, too");
-  t.equal(clocks.watches[0]?.offMs("1"), 0);
   clocks.aheadMs[2] = -600_000;
   t.strictSame(clocks.off, [0, 0, 0]);
   await clocks.pass(3_000);
@@ -118,13 +117,13 @@ t.test(
   },
 );
 
-const NEVER_SET = -999 * HOUR_MS;
+const NEVER_SET = HOUR_MS - TRUE_MS;
 
 t.test("a leader whose clock was never set takes the time of another node", async (t) => {
   for (const aheadMs of [
     [NEVER_SET, 0],
     [NEVER_SET, NEVER_SET, 0],
-    [-HOUR_MS / 2, 0],
+    [-HOUR_MS / 2, 0, 0],
   ]) {
     const clocks = new Clocks(...aheadMs);
     await clocks.pass(2_000);
@@ -157,4 +156,49 @@ t.test("a follower's clock can take back the time of a leader that had jumped ah
   clocks.aheadMs[0] = clocks.writtenAheadMs = 10 * HOUR_MS;
   await clocks.pass(10_000);
   t.equal(clocks.ahead, 0);
+});
+
+t.test("a box that boots in the future does not take the cluster there", async (t) => {
+  for (const aheadMs of [
+    [0, 1_000 * HOUR_MS],
+    [1_000 * HOUR_MS, 0],
+  ]) {
+    const clocks = new Clocks(...aheadMs);
+    await clocks.pass(10_000);
+    t.equal(clocks.ahead, 0);
+  }
+});
+
+t.test("a clock that wins a tie is outvoted once a third box is up", async (t) => {
+  const clocks = new Clocks(-HOUR_MS / 2, 0, 0);
+  clocks.down.add("2");
+  await clocks.pass(10_000);
+  t.equal(clocks.ahead, -30);
+  clocks.down.clear();
+  await clocks.pass(10_000);
+  t.equal(clocks.ahead, 0);
+});
+
+t.test("a cluster without writes prefers a clock that is set", async (t) => {
+  const clocks = new Clocks(NEVER_SET, NEVER_SET, 0);
+  clocks.writtenAheadMs = -TRUE_MS;
+  await clocks.pass(2_000);
+  t.equal(clocks.ahead, 0);
+});
+
+t.test("a step within 1970 does not set a clock", async (t) => {
+  const clocks = new Clocks(NEVER_SET, NEVER_SET);
+  await clocks.pass(120_000);
+  clocks.aheadMs[1] = NEVER_SET + 2_000;
+  await clocks.pass(10_000);
+  t.equal(clocks.ahead, -60);
+});
+
+t.test("a synchronized clock that jumps can be outvoted", async (t) => {
+  const clocks = new Clocks(0, 0, 0);
+  clocks.synchronized.add(2);
+  await clocks.pass(10_000);
+  clocks.aheadMs[2] = 10 * HOUR_MS;
+  await clocks.pass(10_000);
+  t.strictSame([clocks.ahead, clocks.off], [0, [0, 0, 600]]);
 });

@@ -216,7 +216,7 @@ t.test("findNodeProblems() reports a wrong clock, which does not stop a node fro
   t.match(reported(-7_200_000), [
     {
       id: "a-clock-is-wrong",
-      text: /clock is 2 h behind the cluster's time, so this node avoids becoming the leader/,
+      text: /clock is 2 h behind the cluster's time/,
     },
   ]);
   t.match(reported(600_000, 3_600_000), [

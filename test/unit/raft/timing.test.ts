@@ -17,7 +17,7 @@ t.test("Pace follows the median of the last writes, within its limits", async (t
       pace.writes.wrote(nowMs, nowMs + ms);
       nowMs += ms;
     }
-    pace.follow({ electionMs: 0 });
+    pace.follow({ electionMs: 0 }, nowMs);
     return pace.timing;
   };
   t.same(timingAfter(5, 5, 5, 3000, 3000), CONFIGURED, "two stalls are ignored");
@@ -31,7 +31,7 @@ t.test("Pace follows the median of the last writes, within its limits", async (t
 t.test("Pace adopts the timeout that the leader announces, until the next announcement", async (t) => {
   const pace = new Pace(CONFIGURED);
   const followed = [4000, 1_000_000, 0].map((electionMs) => {
-    pace.follow({ electionMs });
+    pace.follow({ electionMs }, 0);
     return pace.timing.electionMs;
   });
   t.same(followed, [4000, 10_000, 1000]);

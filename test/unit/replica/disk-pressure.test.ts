@@ -23,7 +23,6 @@ class Scene {
   readonly size = { fileBytes: 0, usedBytes: 0 };
   free = 1_000;
   isLeader = true;
-  wrongClocks: readonly string[] = [];
   refusal: (proposal?: Proposal) => TrivetError | null = () => null;
 
   constructor() {
@@ -47,9 +46,6 @@ class Scene {
         get isLeader() {
           return self.isLeader;
         },
-        get leader() {
-          return self.isLeader ? "a" : "b";
-        },
         handOver: async (_timeoutMs, to) => {
           self.asked.push(`hand over to ${to}`);
           await self.handOver();
@@ -67,10 +63,8 @@ class Scene {
     };
     new DiskPressure({
       scope,
-      memberId: "a",
       store: { size: this.size, vacuum: async () => true },
-      ...{ replica, disk: this.watch, reports: () => this.reports, clock: this.clock },
-      isClockWrong: (member) => this.wrongClocks.includes(member),
+      ...{ replica, disk: this.watch, reports: () => this.reports },
       isEssential: (proposal) => proposal.kind === "objects",
       onFailed: (error) => this.failures.push(error),
     });
@@ -112,55 +106,6 @@ t.test("DiskPressure transfers leadership to the most up-to-date voter with free
   scene.isLeader = false;
   t.strictSame(await scene.have(50), []);
 });
-
-t.test(
-  "DiskPressure transfers leadership if the leader's clock is wrong and another voter's is right",
-  async (t) => {
-    const scene = new Scene();
-    await scene.watch.start();
-    for (const member of ["b", "c"]) scene.tell(member, "ok");
-    scene.wrongClocks = ["c"];
-    t.strictSame(await scene.have(1_000), []);
-    scene.wrongClocks = ["a", "c"];
-    let end = (): void => undefined;
-    scene.handOver = () =>
-      new Promise((resolve) => {
-        end = resolve;
-      });
-    t.strictSame(await scene.have(1_000), ["hand over to b"]);
-    t.match(scene.refusal(), { code: "not-leader" }, "writes are redirected, so they get the right time");
-    end();
-    t.strictSame(await scene.have(1_000), []);
-    t.equal(scene.refusal(), null, "no voter has taken over");
-    scene.handOver = async () => undefined;
-    scene.clock.advance(60_000);
-    t.strictSame(scene.asked, ["hand over to b"], "it retries");
-    scene.isLeader = false;
-    await scene.have(1_000);
-    scene.isLeader = true;
-    t.strictSame(
-      await scene.have(1_000),
-      ["hand over to b"],
-      "it retries immediately after another node has led",
-    );
-    scene.wrongClocks = ["a", "b", "c"];
-    t.strictSame(await scene.have(1_000), []);
-    t.equal(scene.refusal(), null, "a wrong time is better than none");
-  },
-);
-
-t.test(
-  "DiskPressure transfers leadership to a voter with a wrong clock if no other has free space",
-  async (t) => {
-    const scene = new Scene();
-    await scene.watch.start();
-    scene.tell("b", "ok");
-    scene.tell("c", "low");
-    scene.wrongClocks = ["b"];
-    t.strictSame(await scene.have(50), ["hand over to b"]);
-    t.match(scene.refusal(), { code: "not-leader" });
-  },
-);
 
 t.test("DiskPressure keeps leadership if the others have free space but no usable replica", async (t) => {
   const scene = new Scene();

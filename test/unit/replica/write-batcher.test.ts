@@ -192,12 +192,18 @@ t.test("once a batch is cut short or slow, each flow has batches of its own", as
   t.match(await after(50), / b G$/);
 });
 
-t.test("many flows together leave sessions for the other kinds of writes", async (t) => {
+t.test("many slow flows leave room for one that has been fast", async (t) => {
   const { sent, write, after } = setUp(t, (name) => name);
-  write("abcdefghijklmnopqrstuvwxyz");
+  write("S");
   await after(0);
-  sent[0]?.apply(1);
-  t.match(await after(100), /z b c d e f g h i j k l m n o p q$/);
-  sent[1]?.apply();
-  t.match(await after(50), / q r$/);
+  sent[0]?.apply();
+  await after(0);
+  write("abcdefghijklm");
+  await after(0);
+  sent[1]?.apply(1);
+  t.match(await after(300), /m b c d e f g h i$/);
+  write("S");
+  t.match(await after(50), / i S$/);
+  for (const nth of [2, 10]) sent[nth]?.apply();
+  t.match(await after(50), / i S j$/);
 });

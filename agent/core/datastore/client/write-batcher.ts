@@ -1,3 +1,4 @@
+import { LRUCache } from "lru-cache";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Timeout } from "../../../platform/async/scope.ts";
 import { invariant } from "../../../platform/invariant.ts";
@@ -5,7 +6,7 @@ import type { TrivetError } from "../../../platform/trivet-error.ts";
 import { batchLength } from "../../replica/batch-weight.ts";
 import type { Deadline } from "../../replica/deadline.ts";
 import type { Applied, Progress } from "../../replica/member/proposals.ts";
-import { type Batch, type BatchedWrite, flowOf } from "../../replica/proposal.ts";
+import { type Batch, type BatchedWrite, FLOWS_KEPT, flowOf } from "../../replica/proposal.ts";
 import { overloaded, writeTimeout } from "../../replica/sql-errors.ts";
 import type { CommandResult, Write } from "../../store/data/types.ts";
 
@@ -28,6 +29,8 @@ const PACE = {
   stream: { inFlightMax: 1, lingerMs: 0 },
 };
 const IN_FLIGHT_PER_FLOW_MAX = 4;
+/** A flow counts as fast once one of its writes has taken less than this. Half of the batches in flight are reserved for fast flows. */
+const FAST_MS = 250;
 
 interface WriteBatcherOptions extends Pick<Context, "scope" | "clock"> {
   readonly of: Write["kind"];
@@ -69,6 +72,7 @@ export class WriteBatcher {
   #isFlushDue = false;
   /** True if the leader has left writes of a batch. They are sent again at once. */
   #wasCutShort = false;
+  readonly #fastFlows = new LRUCache<string, true>({ max: FLOWS_KEPT });
 
   constructor(options: WriteBatcherOptions) {
     this.#options = options;
@@ -90,16 +94,10 @@ export class WriteBatcher {
   get #sendMs(): number {
     // A closed scope has no timers, so no write may wait. `propose` knows which error they get.
     if (this.#options.scope.isClosed) return Number.NEGATIVE_INFINITY;
-    if (this.#freeSlots === 0 || !this.#waiting.some(this.#hasRoom())) return Number.POSITIVE_INFINITY;
+    if (!this.#waiting.some(({ flow }) => this.#hasRoom(flow))) return Number.POSITIVE_INFINITY;
     if (this.#wasCutShort) return Number.NEGATIVE_INFINITY;
     if (this.#newest !== null) return this.#newest.sentMs + OVERTAKE_MS;
     return this.#waiting.length < this.#linger.writers ? this.#linger.endMs : Number.NEGATIVE_INFINITY;
-  }
-
-  /** How many more batches may be in flight. */
-  get #freeSlots(): number {
-    const { of, scope } = this.#options;
-    return scope.isClosed ? Number.POSITIVE_INFINITY : PACE[of].inFlightMax - this.#inFlight.size;
   }
 
   #schedule(): void {
@@ -125,23 +123,28 @@ export class WriteBatcher {
     this.#schedule();
   };
 
-  /** Returns a test for whether a write's flow may send another batch. */
-  #hasRoom(): (waiting: Waiting) => boolean {
-    const { scope } = this.#options;
-    const flows = scope.isClosed ? [] : [...this.#inFlight].map(([first]) => first?.flow);
-    return ({ flow }) => flows.filter((each) => each === flow).length < IN_FLIGHT_PER_FLOW_MAX;
+  /** True if the flow may send a batch, beside those in flight and `planned` more. */
+  #hasRoom(flow: string, planned = 0): boolean {
+    const { of, scope } = this.#options;
+    if (scope.isClosed) return true;
+    const share = flow === "" || this.#fastFlows.has(flow) ? 1 : 1 / 2;
+    if (this.#inFlight.size + planned >= share * PACE[of].inFlightMax) return false;
+    return [...this.#inFlight].filter(([first]) => first?.flow === flow).length < IN_FLIGHT_PER_FLOW_MAX;
   }
 
   #takeBatches(): readonly (readonly Waiting[])[] {
-    const ready = this.#waiting.filter(this.#hasRoom());
-    const groups = this.#inFlight.size > 0 || this.#wasCutShort ? groupByFlow(ready) : [ready];
+    const groups =
+      this.#inFlight.size > 0 || this.#wasCutShort ? groupByFlow(this.#waiting) : [this.#waiting];
     this.#wasCutShort = false;
-    const batches = groups.slice(0, this.#freeSlots).map((group) =>
-      group.slice(
-        0,
-        batchLength(group, ({ write }) => write),
-      ),
-    );
+    const batches: Waiting[][] = [];
+    for (const group of groups)
+      if (this.#hasRoom(group[0]?.flow ?? "", batches.length))
+        batches.push(
+          group.slice(
+            0,
+            batchLength(group, ({ write }) => write),
+          ),
+        );
     const taken = new Set(batches.flat());
     this.#waiting = this.#waiting.filter((waiting) => !taken.has(waiting));
     return batches;
@@ -163,8 +166,12 @@ export class WriteBatcher {
       // mark: write-batcher: writes share a batch
     }
     this.#inFlight.add(batch);
+    const { clock } = this.#options;
+    const sentMs = clock.nowMs();
     const left = await this.#attempt(batch);
     this.#inFlight.delete(batch);
+    if (left.length === 0 && clock.nowMs() - sentMs < FAST_MS)
+      for (const { flow } of batch) this.#fastFlows.set(flow, true);
     if (left.length > 0) {
       this.#waiting.unshift(...left);
       this.#expiresMs = earliestMs(this.#waiting);

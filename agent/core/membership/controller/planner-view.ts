@@ -15,7 +15,7 @@ export interface PlannerViewInput {
   readonly replica: ReplicaStatus;
   readonly reports: LeaderView["reports"];
   readonly isRetired: (memberId: string) => boolean;
-  /** True for a member that should lead only as a last resort, such as one with no replica or a wrong clock. */
+  /** True for a member that should lead only as a last resort, such as one with no replica or a slow link. */
   readonly isAvoided: (memberId: string) => boolean;
   /** The leader's own name, score and uptime. */
   readonly self: { readonly name: string; readonly note: ScoreNote; readonly upMs: number };

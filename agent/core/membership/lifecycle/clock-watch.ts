@@ -1,4 +1,5 @@
 import type { Context } from "../../../platform/async/context.ts";
+import { EARLIEST_MS } from "../../../platform/clock.ts";
 import { struct, uint } from "../../../platform/encoding/codec.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { SLOWED_MS_MAX } from "../../replica/consensus/log-time.ts";
@@ -21,15 +22,16 @@ const BOOTING_MS = 60_000;
 const TRUST = {
   /** The clock is behind the last write, and nothing speaks for it. A box without a battery boots like this. */
   behind: 0,
-  plausible: 1,
+  /** The clock is before `EARLIEST_MS`, but so is the last write. */
+  unset: 1,
+  plausible: 2,
   /** Since the agent started, the clock has agreed with the cluster's time, or has been set. So it may take that time back. */
-  confirmed: 2,
-  synchronized: 3,
+  confirmed: 3,
+  synchronized: 4,
 } as const;
 
 export interface ClockWatchOptions extends Omit<Context, "random"> {
   readonly bus: Pick<Transport, "request" | "handle">;
-  readonly nodeId: string;
   /** Returns the other reachable nodes of the cluster. */
   readonly others: () => readonly string[];
   /** Returns the timestamp of the last write that this node knows of. */
@@ -97,11 +99,10 @@ export class ClockWatch {
     return clusterMs === this.#own.aheadMs ? clock.wallMs() : Math.floor(clock.nowMs() + clusterMs);
   }
 
-  /** Returns how far the node's clock is ahead of the cluster's time, or behind if negative. Returns 0 if it agrees or that is unclear. */
-  offMs(nodeId = this.#options.nodeId): number {
+  /** Returns how far this node's clock is ahead of the cluster's time, or behind if negative. Returns 0 if it agrees or that is unclear. */
+  offMs(): number {
     const { clusterMs, apartMs } = this.#compare();
-    const known = nodeId === this.#options.nodeId ? this.#own : this.#others.get(nodeId)?.clock;
-    const offMs = (known?.aheadMs ?? clusterMs) - clusterMs;
+    const offMs = this.#own.aheadMs - clusterMs;
     return apartMs !== 0 || Math.abs(offMs) < OFF_MS_MIN ? 0 : Math.round(offMs);
   }
 
@@ -119,8 +120,11 @@ export class ClockWatch {
     this.#followOwn();
     const { clock, lastWriteMs } = this.#options;
     const lastMs = lastWriteMs() - clock.nowMs();
-    const trustOf = ({ trust, aheadMs }: KnownClock): number =>
-      trust === TRUST.plausible && aheadMs < lastMs - SLOWED_MS_MAX ? TRUST.behind : trust;
+    const trustOf = ({ trust, aheadMs }: KnownClock): number => {
+      if (trust !== TRUST.plausible) return trust;
+      if (aheadMs < lastMs - SLOWED_MS_MAX) return TRUST.behind;
+      return clock.nowMs() + aheadMs < EARLIEST_MS ? TRUST.unset : trust;
+    };
     const clocks = [this.#own, ...[...this.#others.values()].flatMap(({ clock }) => clock ?? [])];
     const trust = Math.max(...clocks.map(trustOf));
     const best = clocks.filter((each) => trustOf(each) === trust);
@@ -130,7 +134,8 @@ export class ClockWatch {
         : chooseAmong(best, this.#own);
     this.#clusterMs = comparison.clusterMs;
     const aheadMs = this.#own.aheadMs - comparison.clusterMs;
-    const isSettled = trust >= TRUST.confirmed || (trust === TRUST.plausible && this.#leadsAndHasHeardAll);
+    const isUndisputed = trust === TRUST.plausible && comparison.apartMs === 0 && this.#leadsAndHasHeardAll;
+    const isSettled = trust >= TRUST.confirmed || isUndisputed;
     if (isSettled && aheadMs > -SLOWED_MS_MAX && aheadMs < OFF_MS_MIN) this.#raiseTrust(TRUST.confirmed);
     return comparison;
   }
@@ -159,7 +164,7 @@ export class ClockWatch {
     else logger.log("info", "This node's clock is back in sync with the other nodes.");
   }
 
-  /** The check may start a program, so it is repeated only rarely, and after a jump. */
+  /** The check may start a program, so it is repeated only rarely. */
   async #checkSynchronized(): Promise<void> {
     const { clock, isClockSynchronized } = this.#options;
     if (this.#own.trust === TRUST.synchronized || clock.nowMs() - this.#syncCheckedMs < POLL_MS) return;
@@ -172,12 +177,19 @@ export class ClockWatch {
     const { clock } = this.#options;
     const aheadMs = clock.wallMs() - clock.nowMs();
     const hasJumped = Math.abs(aheadMs - this.#own.aheadMs) >= JUMP_MS_MIN;
-    const wasSet = hasJumped && clock.nowMs() - this.#startedMs >= BOOTING_MS;
-    this.#own = { aheadMs, trust: Math.max(this.#own.trust, wasSet ? TRUST.confirmed : 0) };
+    const { trust } = this.#own;
+    this.#own = { aheadMs, trust: hasJumped ? this.#trustAfterJump() : trust };
     if (!hasJumped) return;
-    this.#syncCheckedMs = Number.NEGATIVE_INFINITY;
+    // The system goes on calling a clock synchronized after somebody has set it by hand, so do not ask again in that case.
+    this.#syncCheckedMs = trust === TRUST.synchronized ? Number.POSITIVE_INFINITY : Number.NEGATIVE_INFINITY;
     this.#others.clear();
     this.#pollOthers(0);
+  }
+
+  #trustAfterJump(): number {
+    const { clock } = this.#options;
+    const wasSet = this.#own.trust >= TRUST.confirmed || clock.nowMs() - this.#startedMs >= BOOTING_MS;
+    return wasSet && clock.wallMs() >= EARLIEST_MS ? TRUST.confirmed : TRUST.plausible;
   }
 
   /** Polls the nodes that were last polled at least `ms` ago. Nodes that have not responded yet are retried sooner. */
@@ -217,8 +229,8 @@ export class ClockWatch {
 /** Chooses among equally trusted clocks, which may or may not include `own`. */
 function chooseAmong(clocks: readonly KnownClock[], own: KnownClock): Comparison {
   const sorted = clocks.map(({ aheadMs }) => aheadMs).sort((a, b) => a - b);
-  // If a majority of the clocks agree, the median is one of them. Of two, it is the later one, since a clock that was never set is behind.
-  const middleMs = sorted[sorted.length >> 1] ?? 0;
+  // If a majority of the clocks agree, the median is one of them. Of two, take the earlier one, because time is hard to take back.
+  const middleMs = sorted[(sorted.length - 1) >> 1] ?? 0;
   const agrees = (aheadMs: number): boolean => Math.abs(aheadMs - middleMs) < OFF_MS_MIN;
   const hasMajority = sorted.filter(agrees).length > sorted.length / 2;
   const keepsOwn =

@@ -118,12 +118,16 @@ export class Member {
       if (changes === null || changes.objects.length > 0) this.#objectsVersion += 1;
     });
     options.scope.defer(countChanges);
-    const view = { ...parts, reports: () => reports.reports, objectsVersion: () => this.#objectsVersion };
+    const view = {
+      ...parts,
+      clock: clusterClock,
+      reports: () => reports.reports,
+      objectsVersion: () => this.#objectsVersion,
+    };
     upgradeFormatWhenAgreed(parts);
-    const isClockWrong = (member: string): boolean => this.#clocks.offMs(nodeIdOf(member)) !== 0;
     replica.leadership.avoid((member) => {
       const report = reports.reports.get(member);
-      return (report !== undefined && !canStore(report)) || isClockWrong(member);
+      return report !== undefined && !canStore(report);
     });
     const census = startCensus({
       ...parts,
@@ -143,7 +147,6 @@ export class Member {
     new DiskPressure({
       ...view,
       disk: diskWatch,
-      isClockWrong,
       isEssential: (proposal) => proposal.kind === "objects" && proposal.writes.every(isInternalWrite),
     });
     replica.proposer.refuseWrites((proposal) =>
@@ -166,11 +169,10 @@ export class Member {
   }
 
   #watchClocks(): ClockWatch {
-    const { bus, clusterId, memberId, store } = this.#options;
+    const { bus, clusterId, store } = this.#options;
     const { raft, logTime, leadership } = this.replica;
     return new ClockWatch({
       ...this.#options,
-      nodeId: nodeIdOf(memberId),
       others: () =>
         peersIn(bus.peers(), clusterId).flatMap(({ nodeId, presence }) =>
           presence.role === "spare" ? [] : nodeId,

@@ -26,7 +26,7 @@ export interface PlannedNode {
   readonly isCaughtUp: boolean;
   /** 0 to 100, or null until the node has been measured. */
   readonly score: number | null;
-  /** False if the node would give up leadership immediately, because its clock is wrong or its replica is incomplete. */
+  /** False if the node would give up leadership immediately, because it is slow or its replica is incomplete. */
   readonly mayLead: boolean;
   /** The reason why the node should not vote, as text for the operator. Null if it may vote. */
   readonly ineligible: string | null;

@@ -16,8 +16,6 @@ import { canStore, type MemberReport, successorAmong } from "./member-reports.ts
 /** The interval between checks of the disk, and between searches for a successor. */
 const TICK_MS = 1_000;
 const HAND_OVER_MS = 2_000;
-/** After a failed leadership transfer, a leader with a wrong clock keeps serving for this long before it tries again. */
-const HAND_OVER_RETRY_MS = 60_000;
 
 /** While the disk has enough space, the databases keep at least this many bytes of free pages for reuse. */
 const KEPT_FREE_BYTES = 8 * 1024 * 1024;
@@ -26,19 +24,16 @@ const KEPT_FREE_SHARE = 1 / 4;
 /** The free disk space that a vacuum step needs. It writes the pages that it moves, and the pages that point to them. */
 const VACUUM_NEEDS_BYTES = 2 * VACUUM_STEP_PAGES * PAGE_BYTES;
 
-interface DiskPressureOptions extends Pick<Context, "scope" | "clock"> {
+interface DiskPressureOptions extends Pick<Context, "scope"> {
   readonly disk: DiskWatch;
   readonly store: Pick<Store, "size" | "vacuum">;
   readonly replica: Pick<Replica, "pauseStoring" | "resumeStoring"> & {
-    readonly leadership: Pick<Leadership, "isLeader" | "leader" | "handOver">;
+    readonly leadership: Pick<Leadership, "isLeader" | "handOver">;
     readonly proposer: Pick<Proposer, "refuseWrites" | "limitWrites">;
     status(): Pick<ReplicaStatus, "voters" | "peers">;
   };
-  readonly memberId: MemberId;
   /** The other members' latest reports. See `MemberReports`. */
   readonly reports: () => ReadonlyMap<MemberId, MemberReport>;
-  /** Returns true if `member`, which may be this member, would write wrong timestamps as the leader. */
-  readonly isClockWrong: (member: MemberId) => boolean;
   /** Returns true for an essential write. Such writes are accepted on a `low` disk. They are small and may help to free up space. */
   readonly isEssential: (proposal: Proposal) => boolean;
   readonly onFailed: (error: unknown) => void;
@@ -52,7 +47,7 @@ interface DiskPressureOptions extends Pick<Context, "scope" | "clock"> {
  * - Below the watermark, only writes that free up space are accepted, and free pages are returned to the file system.
  * - Within the reserve, nothing is stored (see `DiskState`). Only other programs can fill the disk this far.
  *
- * A leader that is short of space transfers leadership. So does a leader whose clock is wrong.
+ * A leader that is short of space transfers leadership.
  */
 export class DiskPressure {
   readonly #options: DiskPressureOptions;
@@ -62,9 +57,6 @@ export class DiskPressure {
   #areVotersShort = false;
   #isHandingOver = false;
   #isPaused = false;
-  /** Cached, because every write checks it. */
-  #isClockWrong = false;
-  #leadsUntilMs = Number.NEGATIVE_INFINITY;
 
   constructor(options: DiskPressureOptions) {
     const { replica, disk, store, scope } = options;
@@ -91,8 +83,7 @@ export class DiskPressure {
     }
     this.#maybeVacuum();
     this.#checkVoters();
-    this.#checkClock();
-    if (disk.state !== "ok" || this.#isClockWrong) this.#maybeHandOver();
+    if (disk.state !== "ok") this.#maybeHandOver();
   }
 
   #checkVoters(): void {
@@ -103,41 +94,25 @@ export class DiskPressure {
     this.#areVotersShort = shortVoters > 0 && 2 * shortVoters >= voters.length;
   }
 
-  #checkClock(): void {
-    const { replica, memberId, isClockWrong, clock } = this.#options;
-    const { leader } = replica.leadership;
-    if (leader !== null && leader !== memberId) this.#leadsUntilMs = Number.NEGATIVE_INFINITY;
-    this.#isClockWrong = clock.nowMs() >= this.#leadsUntilMs && isClockWrong(memberId);
-  }
-
   #maybeHandOver(): void {
-    const { replica, clock, onFailed } = this.#options;
+    const { replica, onFailed } = this.#options;
     if (!replica.leadership.isLeader || this.#isHandingOver) return;
     const successor = this.#successor();
     if (successor === null) return;
-    // mark: disk: a leader that is short of space, or whose clock is wrong, hands over
+    // mark: disk: a leader that is short of space hands over
     this.#isHandingOver = true;
     replica.leadership
       .handOver(HAND_OVER_MS, successor)
       .catch((error: unknown) => onFailed(error))
       .finally(() => {
         this.#isHandingOver = false;
-        // If the transfer failed, it may fail again. So keep leading for a while despite a wrong clock, rather than rejecting all writes.
-        this.#leadsUntilMs = clock.nowMs() + HAND_OVER_RETRY_MS;
-        this.#checkClock();
       });
   }
 
-  /** Picks a voter with free space and a correct clock as the next leader. If this node's disk is low, even a wrong clock is acceptable. */
+  /** Picks a voter with free space as the next leader. */
   #successor(): MemberId | null {
-    const { replica, disk, reports, isClockWrong } = this.#options;
-    const status = replica.status();
-    const best = successorAmong(
-      status,
-      reports(),
-      (report) => canStore(report) && !isClockWrong(report.member),
-    );
-    return best ?? (disk.state === "ok" ? null : successorAmong(status, reports(), canStore));
+    const { replica, reports } = this.#options;
+    return successorAmong(replica.status(), reports(), canStore);
   }
 
   /** Returns the error with which this member, as the leader, rejects a client's write. Null if it accepts the write. */
@@ -145,7 +120,7 @@ export class DiskPressure {
     const { disk, isEssential } = this.#options;
     const isShort = this.#isShort;
     // This leader is about to hand over, so have the client retry with the new leader.
-    if ((isShort || this.#isClockWrong) && this.#successor() !== null) return notLeader();
+    if (isShort && this.#successor() !== null) return notLeader();
     if (!isShort && !this.#areVotersShort) return null;
     if (disk.state !== "critical" && (isEssential(proposal) || this.#mayFreeSpace(proposal))) return null;
     // mark: disk: a write is refused for lack of space

@@ -78,7 +78,7 @@ export class Leadership {
     return hasQuorum(this.#options.consensus.raft.configuration, members);
   }
 
-  /** Sets the test for unfit members, such as those with no replica or a wrong clock. They become successors only as a last resort. */
+  /** Sets the test for unfit members, such as those with no replica or a full disk. They become successors only as a last resort. */
   avoid(isUnfit: (member: MemberId) => boolean): void {
     this.#isUnfit = isUnfit;
   }

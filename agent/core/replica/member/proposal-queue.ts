@@ -1,7 +1,8 @@
+import { LRUCache } from "lru-cache";
 import type { Clock, Timer } from "../../../platform/clock.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
-import { flowOf, proposalsOf, type Submission } from "../proposal.ts";
+import { FLOWS_KEPT, flowOf, type Proposal, proposalsOf, type Submission } from "../proposal.ts";
 
 /** Requests are rejected this long before their deadline, so that the caller gets a definite error before its own timeout fires. */
 const MARGIN_MS = 3;
@@ -33,8 +34,8 @@ interface Waiting<Result> {
 }
 
 /**
- * Requests that wait to enter the leader's log, first in, first out. The exception is a flow (see `flowOf`) that has just had a slow write: it
- * goes to the back. A request is rejected if it is still waiting at its deadline.
+ * Requests that wait to enter the leader's log, first in, first out. After a slow write, the queue is sorted by `rank`, so
+ * that a client with many slow writes holds up no other. A request is rejected if it is still waiting at its deadline.
  */
 export class ProposalQueue<
   Request extends { readonly proposal: Submission; readonly deadline: Deadline },
@@ -44,6 +45,7 @@ export class ProposalQueue<
   readonly #waiting = new Map<Request, Waiting<Result>>();
   /** The flow of the latest slow write, until the queue is empty. */
   #slowFlow: string | null = null;
+  readonly #fastFlows = new LRUCache<string, true>({ max: FLOWS_KEPT });
 
   constructor(options: ProposalQueueOptions) {
     this.#options = options;
@@ -100,19 +102,32 @@ export class ProposalQueue<
     this.#take(request)?.reject(error);
   }
 
-  /** Moves the requests of a flow behind all others, and keeps their order. Call this once a slow write of that flow has been applied. */
-  giveWay(slowFlow: string): void {
-    // mark: replica: a slow write's flow gives way to the others
-    this.#slowFlow = this.size > 0 ? slowFlow : null;
-    for (const [request, waiting] of [...this.#waiting].filter(([request]) => this.isSlow(request))) {
-      this.#waiting.delete(request);
-      this.#waiting.set(request, waiting);
-    }
+  /** Call this with the writes of a dry run that was not slow. */
+  ranFast(writes: readonly Proposal[]): void {
+    for (const write of writes) this.#fastFlows.set(flowOf(write), true);
   }
 
-  /** True if the request has a write of the flow that has last given way. */
-  isSlow({ proposal }: Request): boolean {
-    return this.#slowFlow !== null && proposalsOf(proposal).some((each) => flowOf(each) === this.#slowFlow);
+  /** Sorts the queue by `rank`. Call this once a slow write of that flow (see `flowOf`) has been applied. */
+  giveWay(slowFlow: string): void {
+    // mark: replica: a slow write's flow gives way to the others
+    this.#fastFlows.delete(slowFlow);
+    this.#slowFlow = this.size > 0 ? slowFlow : null;
+    const ranked = Array.from(this.#waiting, ([request, waiting]) => ({
+      request,
+      waiting,
+      rank: this.rank(request),
+    }));
+    this.#waiting.clear();
+    for (const { request, waiting } of ranked.sort((a, b) => a.rank - b.rank))
+      this.#waiting.set(request, waiting);
+  }
+
+  /** Returns 0 if the request's flows have been fast, 2 if one of them was the last to be slow, and otherwise 1. All are 0 until a write is slow. */
+  rank({ proposal }: Request): number {
+    if (this.#slowFlow === null) return 0;
+    const flows = proposalsOf(proposal).map(flowOf);
+    if (flows.includes(this.#slowFlow)) return 2;
+    return flows.every((flow) => flow === "" || this.#fastFlows.has(flow)) ? 0 : 1;
   }
 
   #take(request: Request): Waiting<Result> | undefined {

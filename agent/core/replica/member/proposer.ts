@@ -303,9 +303,11 @@ export class Proposer {
       const verdict = await this.#dryRun(first, candidates, this.#dryRunning.signal);
       const isSlow = clock.nowMs() - startMs > SLOW_CALL_MS;
       this.#appendPassed(candidates, verdict);
-      const last = candidates.flatMap(({ writes }) => writes)[
-        verdict.passed - (verdict.error === null ? 1 : 0)
-      ];
+      const ran = candidates
+        .flatMap(({ writes }) => writes)
+        .slice(0, verdict.passed + (verdict.error ? 1 : 0));
+      if (!isSlow) this.#queue.ranFast(ran);
+      const last = ran.at(-1);
       return isSlow && last !== undefined ? flowOf(last) : null;
     } finally {
       this.#dryRunning = null;
@@ -325,12 +327,12 @@ export class Proposer {
   }
 
   /**
-   * Returns the first queued SQL batches. A schema change has a dry run of its own, because different limits apply to it. The slow flow joins
-   * no other flow's dry run, whose writes would have to wait for it.
+   * Returns the first queued SQL batches. A schema change has a dry run of its own, because different limits apply to it. A batch joins no
+   * dry run of a better rank, whose writes might have to wait for it.
    */
   #listCandidates(first: SqlRequest): readonly Candidate[] {
     const [candidates, timeMs] = [[] as Candidate[], this.#timeMs()];
-    const mayJoin = (request: Request): boolean => this.#queue.isSlow(first) || !this.#queue.isSlow(request);
+    const mayJoin = (request: Request): boolean => this.#queue.rank(request) <= this.#queue.rank(first);
     let bytes = 0;
     for (const request of [...this.#queue.requests()].filter(isSqlWrite).filter(mayJoin)) {
       try {
