@@ -52,6 +52,7 @@ const FOLDERS = {
   "core/datastore": {
     layers: [".", "services", "client"],
     folders: ["core/replica", "core/raft", "core/store", "core/bus", "platform"],
+    packages: ["lru-cache"],
   },
   "core/security/keys": {
     folders: ["core/store/data/objects.ts", "core/datastore", "core/replica", "core/bus", "platform"],
