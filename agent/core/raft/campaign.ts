@@ -75,7 +75,7 @@ export class Campaign implements Role {
         return;
       case "vote-response":
         if (this.kind !== "candidate") {
-          if (message.granted) this.#backOff();
+          this.#backOff();
           return;
         }
         if (this.#competitors.has(message.from)) this.#endSoon();
@@ -100,7 +100,10 @@ export class Campaign implements Role {
     this.#endMs = Math.min(this.#endMs, nowMs + waitMs);
   }
 
-  /** Lengthens the election timeout after a vote has arrived too late. Acts once per campaign, because votes may be duplicated. */
+  /**
+   * Lengthens the election timeout after a vote has arrived too late. A rejection counts too, because two candidates on a slow link
+   * get nothing else until their timeouts are further apart than a round trip. Acts once per campaign, because votes may be duplicated.
+   */
   #backOff(): void {
     if (!this.#hasBackedOff) this.#core.pace.backOff();
     this.#hasBackedOff = true;

@@ -53,6 +53,8 @@ export class Roles {
   }
 
   becomeFollower(leader: MemberId | null): void {
+    // This comes first, because the follower's first election timeout depends on whether this member is slow.
+    if (this.leader?.isSlow) this.#core.pace.resigned(this.#core.nowMs);
     this.#become(new Follower(this.#core, this.#transitions, leader));
   }
 
@@ -89,7 +91,6 @@ export class Roles {
 
   #become(role: Role): void {
     if (this.#current instanceof Leader) this.#reads.abort();
-    if (this.leader?.isSlow) this.#core.pace.resigned(this.#core.nowMs);
     this.#current = role;
   }
 

@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { runIllness } from "../../sim/illness-run.ts";
 import { runSeed } from "../../sim/run-seed.ts";
 import { runSimulator } from "../../sim/run-simulator.ts";
 
@@ -29,5 +30,15 @@ for (const [seed, bug] of Object.entries(REGRESSIONS)) {
   t.test(`seed ${seed} still passes: ${bug}`, async (t) => {
     const { violation } = await runSeed(Number(seed), null);
     t.equal(violation, null);
+  });
+}
+
+const ILLNESS_REGRESSIONS = {
+  61: "a leader that has resigned campaigns as early as the sound voters",
+  179: "two voters on a slow link split their votes for over a minute",
+};
+for (const [seed, bug] of Object.entries(ILLNESS_REGRESSIONS)) {
+  t.test(`the illness of seed ${seed} still passes: ${bug}`, async (t) => {
+    t.equal(await runIllness(Number(seed), null), null);
   });
 }
