@@ -23,6 +23,7 @@ t.test("a seed replays exactly", async (t) => {
 
 /** Each of these seeds once exposed a bug. It reproduces that scenario only while the fault mix is unchanged. */
 const REGRESSIONS = {
+  1099: "a log that an open snapshot has held is not compacted once the snapshot is closed",
   782: "a bug in the simulator itself",
   3517: "a refused write is mistaken for a retry after a clock jump",
 };

@@ -9,6 +9,7 @@ import {
   RETIRED_MAX,
 } from "../../../agent/core/replica/consensus/membership-record.ts";
 import type { LogPosition } from "../../../agent/core/store/data/types.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
 
 /** Entries of 132 bytes each, from `first` to `last`. */
@@ -68,6 +69,7 @@ function retentionOf(
 ) {
   const compacted: number[] = [];
   const failures: unknown[] = [];
+  const clock = new ManualClock();
   let checkpoints = 0;
   const retention = new LogRetention({
     retainBytes: 132 * 50,
@@ -90,14 +92,25 @@ function retentionOf(
       log.firstIndex = base.index + 1;
     },
     logger: { log: () => undefined },
-    scope: testScope(undefined, (error) => failures.push(error)),
+    scope: testScope(clock, (error) => failures.push(error)),
   });
   const run = async (): Promise<void> => {
     retention.maybeRun();
     await new Promise((resolve) => setImmediate(resolve));
   };
-  return { retention, run, compacted, failures, checkpoints: () => checkpoints };
+  return { retention, clock, run, compacted, failures, checkpoints: () => checkpoints };
 }
+
+t.test("LogRetention compacts an idle log once a backup no longer holds the checkpoint back", async (t) => {
+  const state = { durable: 0, snapshot: null };
+  const { run, clock, compacted } = retentionOf(new SomeLog(1, 100), state);
+  await run();
+  t.strictSame(compacted, []);
+  state.durable = 100;
+  clock.advance(5_000);
+  await run();
+  t.strictSame(compacted, [75]);
+});
 
 t.test("LogRetention compacts to half the limit, so that it does not run again soon", async (t) => {
   const log = new SomeLog(1, 51);

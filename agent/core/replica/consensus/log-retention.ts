@@ -1,4 +1,5 @@
 import type { Context } from "../../../platform/async/context.ts";
+import type { Timeout } from "../../../platform/async/scope.ts";
 import type { Raft } from "../../raft/raft.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 
@@ -15,6 +16,8 @@ export function logBoundBytes(retainBytes: number): number {
 
 /** After a compaction that freed nothing, the next one waits until the log has grown by `retainBytes / RETRY_FRACTION`. */
 const RETRY_FRACTION = 8;
+/** An open snapshot, such as a backup's, holds the checkpoint back. Nothing announces its end, so compaction is retried after this time. */
+const PINNED_RETRY_MS = 5_000;
 
 type RetainedLog = Pick<Raft, "firstIndex" | "lastIndex" | "applicableIndex" | "logBytes" | "entries">;
 
@@ -52,6 +55,7 @@ interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
 export class LogRetention {
   readonly #options: LogRetentionOptions;
   readonly #boundBytes: number;
+  readonly #pinnedRetry: Timeout;
   #isRunning = false;
   /** The next compaction starts when the log is larger than this. */
   #thresholdBytes: number;
@@ -61,6 +65,7 @@ export class LogRetention {
   constructor(options: LogRetentionOptions) {
     this.#options = options;
     this.#thresholdBytes = options.retainBytes;
+    this.#pinnedRetry = options.scope.timeout();
     this.#boundBytes = logBoundBytes(options.retainBytes);
   }
 
@@ -97,7 +102,7 @@ export class LogRetention {
   }
 
   async #run(): Promise<void> {
-    const { retainBytes, log, heldIndex, checkpoint, compact } = this.#options;
+    const { retainBytes, log, appliedIndex, heldIndex, checkpoint, compact } = this.#options;
     const { logBytes, firstIndex, lastIndex } = log;
     this.#maybeEndSnapshot();
     const held = heldIndex();
@@ -106,9 +111,15 @@ export class LogRetention {
     this.#thresholdBytes = Math.min(logBytes + retainBytes / RETRY_FRACTION, thresholdBytesMax);
     this.#retryIndex = this.#releasedIndex < lastIndex ? lastIndex : null;
     if (held !== null && held < firstIndex) return;
+    const applied = appliedIndex();
     const durable = await checkpoint();
     // The replica may have left service during the checkpoint.
     if (this.#options.scope.isClosed || !this.#options.mayDrop()) return;
+    if (durable.index < applied)
+      this.#pinnedRetry.set(PINNED_RETRY_MS, () => {
+        this.#thresholdBytes = retainBytes;
+        this.maybeRun();
+      });
     const needed = Math.min(heldIndex() ?? Number.POSITIVE_INFINITY, this.#neededByFollowers(log));
     const base = chooseBase(log, retainBytes / 2, Math.min(durable.index, log.applicableIndex, needed));
     if (base === null) return;
