@@ -7,12 +7,12 @@ import {
   type Invocation,
   isForSite,
   parseArguments,
+  printNote,
   splitLeadingFlags,
   UsageError,
 } from "./cli/command.ts";
 import { agentCommand } from "./cli/commands/agent.ts";
 import { commandHelpText, helpText } from "./cli/help-text.ts";
-import { printable } from "./platform/text/text.ts";
 import { messageOf } from "./platform/trivet-error.ts";
 
 const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
@@ -68,9 +68,8 @@ const invocation = resolveInvocation(rest);
 invocation
   .then((found) => run(found, leading))
   .then(exitWhenFlushed, async (error: unknown) => {
-    // The text may come from an agent, so escape any terminal control characters.
     const lines = messageOf(error).split("\n");
-    process.stderr.write(lines.map((line) => `trivet: ${printable(line)}\n`).join(""));
-    if (error instanceof UsageError) process.stderr.write(`trivet: try ${(await invocation).path} --help\n`);
+    printNote(lines.map((line) => `trivet: ${line}`));
+    if (error instanceof UsageError) printNote(`trivet: try ${(await invocation).path} --help`);
     exitWhenFlushed(exitCodeOf(error));
   });

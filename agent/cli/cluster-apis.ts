@@ -1,7 +1,6 @@
 import { type AgentStatus, localApiUrls } from "../core/status/agent-status.ts";
-import { printable } from "../platform/text/text.ts";
 import { type ApiAddress, DEFAULT_API, explicitUrls, resolveApis } from "./api-flags.ts";
-import type { ParsedArguments } from "./command.ts";
+import { type ParsedArguments, printNote } from "./command.ts";
 import { fetchStatus } from "./fetch-status.ts";
 
 /** The APIs of the other `trivet dev` nodes, which use the ports that follow the default port. */
@@ -23,8 +22,8 @@ export async function resolveClusterApis(args: ParsedArguments): Promise<readonl
   if (usual?.url !== DEFAULT_API || usual.token !== null || explicitUrls(args).length > 0) return apis;
   const status = await fetchStatus(DEFAULT_API, DEFAULT_TIMEOUT_MS).catch(async () => {
     const other = await Promise.any(NEXT_APIS.map(findNeighbour)).catch(() => null);
-    const which = other && printable(`${other.node.name} of cluster ${other.cluster.name}`);
-    if (which) process.stderr.write(`trivet: ${DEFAULT_API} is not responding; using ${which}\n`);
+    const which = other && `${other.node.name} of cluster ${other.cluster.name}`;
+    if (which) printNote(`trivet: ${DEFAULT_API} is not responding; using ${which}`);
     return other;
   });
   const clusterId = status?.cluster.id;

@@ -2,6 +2,7 @@ import type { Agent } from "node:http";
 import { parseArgs } from "node:util";
 import { ConfigError, didYouMean } from "../core/config/config-error.ts";
 import { errorTraits } from "../platform/errors.ts";
+import { printable } from "../platform/text/text.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 
 /** A command that only groups subcommands, such as `trivet fleet` or `trivet` itself. */
@@ -277,12 +278,33 @@ export function exitCodeOf(error: unknown): number {
 
 export const JSON_FLAG: FlagSpec = { name: "json", doc: "print the result as JSON" };
 
-/** Prints `result` as JSON if --json was given, and `text` otherwise. Appends a newline. */
-export function printResult(args: ParsedArguments, result: unknown, text: string): void {
-  printLines([args.has("json") ? JSON.stringify(result, null, 2) : text]);
+/**
+ * A command prints only with the functions below. They escape control characters, because any text may have come from a hostile site.
+ * An item of a list always stays on one line, so a site cannot forge a line that seems to be about another site.
+ */
+type Text = string | readonly string[];
+
+/** Prints `result` as JSON if --json was given, and `text` otherwise. */
+export function printResult(args: ParsedArguments, result: unknown, text: Text): void {
+  printLines(args.has("json") ? JSON.stringify(result, null, 2) : text);
 }
 
-/** Writes the lines to stdout. Returns false if the caller should wait for stdout to drain. */
-export function printLines(lines: readonly string[]): boolean {
-  return process.stdout.write(lines.map((line) => `${line}\n`).join(""));
+export function printLines(text: Text): void {
+  process.stdout.write(toPrintable(text));
+}
+
+/** Like `printLines`, for stderr. */
+export function printNote(text: Text): void {
+  process.stderr.write(toPrintable(text));
+}
+
+/** Prints the user's own data, which a file or a pipe gets unchanged. Returns false if the caller should wait for stdout to drain. */
+export function printData(lines: readonly string[]): boolean {
+  const text = lines.map((line) => `${line}\n`).join("");
+  return process.stdout.write(process.stdout.isTTY ? text.replace(/[^\n\t]+/g, printable) : text);
+}
+
+function toPrintable(text: Text): string {
+  const lines = typeof text === "string" ? text.split("\n") : text;
+  return lines.map((line) => `${printable(line)}\n`).join("");
 }

@@ -3,7 +3,7 @@ import { printable } from "../platform/text/text.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 import { getApi } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
-import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
+import { type FlagSpec, type ParsedArguments, printNote, UsageError } from "./command.ts";
 import { parseStatus } from "./fetch-status.ts";
 
 export const YES_FLAG: FlagSpec = {
@@ -37,7 +37,8 @@ export async function askToType(what: string, noun: string, name: string): Promi
   // The prompt goes to stderr, so that a person also sees it when the output is redirected.
   const prompt = createInterface({ input: process.stdin, output: process.stderr });
   try {
-    const typed = await prompt.question(`${what}\nType the ${noun} (${printable(name)}) to continue: `);
+    printNote(what);
+    const typed = await prompt.question(`Type the ${noun} (${printable(name)}) to continue: `);
     if (typed.trim() !== name)
       throw new TrivetError("command-failed", "The name does not match. Nothing was changed.");
   } finally {
@@ -55,7 +56,7 @@ Access tokens and grants keep working. A member that is switched off gets the ne
 
 /** Tells the user whom a new cluster key will lock out, and then calls `confirm`. */
 export async function confirmNewKey(apis: readonly ApiAddress[], args: ParsedArguments): Promise<void> {
-  process.stderr.write(`${LOCKED_OUT}\n`);
+  printNote(LOCKED_OUT);
   await confirm("The cluster key will change.", apis, args);
 }
 

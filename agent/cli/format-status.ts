@@ -1,11 +1,10 @@
 import { describeTime } from "../core/placement/plan/explain.ts";
 import { describeBytes } from "../core/placement/score.ts";
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/status/agent-status.ts";
-import { printable } from "../platform/text/text.ts";
 import { drawTable } from "../platform/text/text-table.ts";
 import type { DevicesReport } from "../services/devices/device-broker.ts";
 import { formatVersion } from "../services/fleet/document/format-version.ts";
-import type { FleetReport, SoftwareReport } from "../services/fleet/site/fleet-report.ts";
+import type { FleetReport, SoftwareReport } from "../services/fleet/site/report-format.ts";
 import { describeBoxState, formatPrograms, type KubernetesReport } from "../services/kubernetes/report.ts";
 import type { ServiceReports } from "../services/reports.ts";
 import type { StreamReport } from "../services/stream-report.ts";
@@ -18,14 +17,14 @@ export type StatusResponse = AgentStatus & ServiceReports;
 export function formatStatus(status: StatusResponse): string[] {
   const { node, cluster, raft, members, links } = status;
   const leader = raft.leader ? raft.leader.name || raft.leader.nodeId : "none";
-  const failover = (status.failover?.notes ?? []).map(printable);
+  const failover = status.failover?.notes ?? [];
   return [
-    printable(cluster.health),
+    cluster.health,
     ...formatProblems(status.problems),
     "",
-    `node     ${printable(node.name)} (${node.id}), version ${status.version}, up ${formatDuration(node.uptimeMs)}`,
-    `cluster  ${printable(cluster.name)} (${cluster.id ?? "not joined yet"})`,
-    `raft     ${raft.role}, term ${raft.term}, leader ${printable(leader)}`,
+    `node     ${node.name} (${node.id}), version ${status.version}, up ${formatDuration(node.uptimeMs)}`,
+    `cluster  ${cluster.name} (${cluster.id ?? "not joined yet"})`,
+    `raft     ${raft.role}, term ${raft.term}, leader ${leader}`,
     `log      ${raft.firstIndex} to ${raft.lastIndex}, committed ${raft.commitIndex}, applied ${raft.appliedIndex}`,
     ...snapshotLines(raft.snapshot),
     ...keyLines(status),
@@ -34,16 +33,16 @@ export function formatStatus(status: StatusResponse): string[] {
     ...titled("software", status.update && !status.fleet ? softwareLines(status.update) : []),
     ...titled("stream", status.stream ? streamLines(status.stream) : []),
     ...titled("devices", status.devices ? deviceLines(status.devices) : []),
-    ...titled("members", cluster.placement.map(printable)),
+    ...titled("members", cluster.placement),
     "",
     ...drawTable(
       ["MEMBER", "ROLE", "REACHABLE", "ADDRESS", "API"],
       members.map((member) => [
-        printable(member.name || member.nodeId),
+        member.name || member.nodeId,
         member.role === "learner" ? "standby" : member.role,
         member.reachable ? "yes" : describeAbsence(member),
-        printable(member.nodeId === node.id ? "this box" : (member.host ?? "-")),
-        printable(apiSeenFrom(status, member)),
+        member.nodeId === node.id ? "this box" : (member.host ?? "-"),
+        apiSeenFrom(status, member),
       ]),
     ),
     "",
@@ -51,7 +50,7 @@ export function formatStatus(status: StatusResponse): string[] {
     ...kubernetesLines(status.kubernetes ?? null),
     ...drawTable(
       ["LINK", "STATE"],
-      links.map(({ url, up, reason }) => [printable(url), up ? "up" : `down: ${printable(reason)}`]),
+      links.map(({ url, up, reason }) => [url, up ? "up" : `down: ${reason}`]),
     ),
   ];
 }
@@ -66,11 +65,11 @@ function streamLines(report: StreamReport): readonly string[] {
     outboxBytes > 0 ? `, and ${describeBytes(outboxBytes)} from devices waiting for head office` : "";
   const size = `${describeBytes(bytes)} of ${describeBytes(limitBytes)}${outbox}`;
   const summary = `${last === 0 ? "no messages" : `messages ${first} to ${last}`}, ${size}; captures ${captured.join(", ") || "no table"}`;
-  return [printable(summary), ...(behind?.lost ? [`${behind.lost} unread messages are gone.`] : [])];
+  return [summary, ...(behind?.lost ? [`${behind.lost} unread messages are gone.`] : [])];
 }
 
 function deviceLines({ url, clients }: DevicesReport): readonly string[] {
-  return [printable(`${url}, ${clients} connected to this box`)];
+  return [`${url}, ${clients} connected to this box`];
 }
 
 function kubernetesLines(report: KubernetesReport | null): readonly string[] {
@@ -79,21 +78,19 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
     .filter(({ isUp, volumes }) => isUp && volumes.length > 0)
     .map(({ name, volumes }) => `Pods that use these volumes can run only on ${name}: ${volumes.join(", ")}`);
   return [
-    `Kubernetes: ${printable(report.health)}`,
+    `Kubernetes: ${report.health}`,
     ...drawTable(
       ["NODE", "STATE", "VERSION", "ADDRESS", "PODS", "RUNS"],
-      report.boxes.map((box) =>
-        [
-          box.name,
-          describeBoxState(box),
-          box.version || "-",
-          box.address,
-          `${box.pods}`,
-          formatPrograms(box) || "-",
-        ].map(printable),
-      ),
+      report.boxes.map((box) => [
+        box.name,
+        describeBoxState(box),
+        box.version || "-",
+        box.address,
+        `${box.pods}`,
+        formatPrograms(box) || "-",
+      ]),
     ),
-    ...[`Add-ons: ${report.addons.join(", ") || "none"}`, ...ties].map(printable),
+    ...[`Add-ons: ${report.addons.join(", ") || "none"}`, ...ties],
     "",
   ];
 }
@@ -103,12 +100,12 @@ function fleetLines(report: FleetReport | null): readonly string[] {
   if (report === null) return [];
   const { site, state, seen } = report;
   const versions = `version ${formatVersion(seen.fleet ?? "-")}${seen.site === null ? "" : `, site version ${formatVersion(seen.site)}`}`;
-  return [printable(`site ${site}: ${state}, ${versions}`), ...softwareLines(report)];
+  return [`site ${site}: ${state}, ${versions}`, ...softwareLines(report)];
 }
 
 function softwareLines({ software, patchedAt = {} }: SoftwareReport): readonly string[] {
   const lists = { installed: describeSoftware(software), patched: describePatches(patchedAt) };
-  return Object.entries(lists).flatMap(([title, list]) => (list ? [printable(`${title}: ${list}`)] : []));
+  return Object.entries(lists).flatMap(([title, list]) => (list ? [`${title}: ${list}`] : []));
 }
 
 /** Returns a list such as `till-1 2027-01-04, till-2 2026-12-28`. */
@@ -141,7 +138,7 @@ function snapshotLines(snapshot: AgentStatus["raft"]["snapshot"]): string[] {
   if (!snapshot) return [];
   const { from, index, receivedBytes, totalBytes } = snapshot;
   const percent = totalBytes === 0 ? 100 : Math.floor((100 * receivedBytes) / totalBytes);
-  return [`snapshot ${percent} % downloaded from ${printable(from)}, at log entry ${index}`];
+  return [`snapshot ${percent} % downloaded from ${from}, at log entry ${index}`];
 }
 
 function keyLines({ cluster: { keys }, members }: AgentStatus): string[] {
@@ -149,8 +146,7 @@ function keyLines({ cluster: { keys }, members }: AgentStatus): string[] {
   const names = keys.lacking.map((id) => members.find(({ nodeId }) => nodeId === id)?.name || id.slice(0, 8));
   // `keys.lacking` also lists the members that are merely unreachable. Until the first change of the key, they have nothing to confirm.
   const hasChanged = keys.inUse > 1 || keys.isChanging;
-  const lacking =
-    hasChanged && names.length > 0 ? `; not yet confirmed by ${printable(names.join(", "))}` : "";
+  const lacking = hasChanged && names.length > 0 ? `; not yet confirmed by ${names.join(", ")}` : "";
   return [`key      number ${keys.inUse}${keys.isChanging ? ", rotation in progress" : ""}${lacking}`];
 }
 

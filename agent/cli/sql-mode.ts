@@ -81,8 +81,8 @@ function formatTable(result: SqlResult): string[] {
     values.every((row) => isNumber(row[index]) || row[index] === null),
   );
   const table = drawTable(
-    columns.map((title, index) => ({ title: printable(title), align: isNumeric[index] ? "right" : "left" })),
-    values.map((row) => row.map((value, at) => printable(formatValue(value, types[at]) ?? "NULL"))),
+    columns.map((title, index) => ({ title, align: isNumeric[index] ? "right" : "left" })),
+    values.map((row) => row.map((value, at) => formatValue(value, types[at]) ?? "NULL")),
   );
   return [...table, count(values.length, "row")];
 }

@@ -2,7 +2,6 @@ import { existsSync } from "node:fs";
 import { join } from "node:path";
 import type { ProblemId } from "../core/status/problem-kinds.ts";
 import { atDesk, entryOf, type Problem, recognize, worstSeverity } from "../core/status/problems.ts";
-import { printable } from "../platform/text/text.ts";
 import { EXIT_CODE, type ParsedArguments } from "./command.ts";
 
 /** How the commands present problems. */
@@ -28,20 +27,18 @@ export function forReader(problem: Problem, { site }: Pick<ParsedArguments, "sit
 
 const SEVERITY_WIDTH = 9;
 
-/** Returns one printable line for each problem, after its `label`. Below each run of similar problems come their remedy and their entry. */
+/** Returns one line for each problem, after its `label`. Below each run of similar problems come their remedy and their entry. */
 export function formatProblems<T extends Problem>(
   problems: readonly T[],
   label = ({ severity }: T): string => severity.padEnd(SEVERITY_WIDTH),
 ): string[] {
-  return problems
-    .flatMap((problem, nth) => {
-      const { id, text, remedy } = problem;
-      const next = problems[nth + 1];
-      const advice = next?.id === id && next.remedy === remedy ? [] : [remedy, `See ${installedEntryOf(id)}`];
-      const indent = " ".repeat(label(problem).length);
-      return [`${label(problem)}${text}`, ...advice.map((line) => `${indent}${line}`)];
-    })
-    .map(printable);
+  return problems.flatMap((problem, nth) => {
+    const { id, text, remedy } = problem;
+    const next = problems[nth + 1];
+    const advice = next?.id === id && next.remedy === remedy ? [] : [remedy, `See ${installedEntryOf(id)}`];
+    const indent = " ".repeat(label(problem).length);
+    return [`${label(problem)}${text}`, ...advice.map((line) => `${indent}${line}`)];
+  });
 }
 
 const EXIT_CODE_OF = {

@@ -40,7 +40,7 @@ export function createLineLogger(options: {
       const time = wallMs === undefined ? "" : `${new Date(wallMs()).toISOString()} `;
       const prefix = journal ? JOURNAL_PRIORITY[level] : `${level.padEnd(5)} `;
       const rest = Object.entries(fields).map(([key, value]) => ` ${key}=${formatValue(value)}`);
-      const text = `${message.replace(CONTROLS, " ")}${rest.join("")}`;
+      const text = `${message}${rest.join("")}`.replace(CONTROLS, " ");
       write(`${time}${prefix}${text.replace(NODE_OR_MEMBER, toName)}`);
     },
   };

@@ -12,6 +12,7 @@ import { signJson } from "../../agent/services/fleet/signature.ts";
 import { reportProblems } from "../../agent/services/fleet/site/reported-problems.ts";
 import { fleetTopics } from "../../agent/services/fleet/site/uplink.ts";
 import { CollectorProcess } from "../harness/fleet/company.ts";
+import { SAMPLE_REPORT, sampleBox } from "../harness/fleet/sample-report.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { logPath } from "../harness/logs.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";
@@ -78,10 +79,11 @@ function reportOf(site: string, nth: number): object {
     ]),
   };
   const boxes = [1, 2, 3].map((box) => ({
-    ...{ name: `till-${box}`, isVoter: true },
+    ...sampleBox(`till-${box}`),
     agent: dead.includes(`till-${box}`) ? null : "0.1.0",
   }));
   return {
+    ...SAMPLE_REPORT,
     ...{
       site,
       at: 1,

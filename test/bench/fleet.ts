@@ -9,8 +9,9 @@ import { systemRandom as random } from "../../agent/platform/random.ts";
 import { openDocument, signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
 import { signJson } from "../../agent/services/fleet/signature.ts";
 import type { Enrolment } from "../../agent/services/fleet/site/enrolment.ts";
-import type { FleetReport } from "../../agent/services/fleet/site/fleet-report.ts";
+import type { FleetReport } from "../../agent/services/fleet/site/report-format.ts";
 import { Uplink } from "../../agent/services/fleet/site/uplink.ts";
+import { SAMPLE_REPORT } from "../harness/fleet/sample-report.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";
 import { selfSigned } from "../harness/self-signed.ts";
@@ -53,25 +54,7 @@ function enter(site: string, url: string): void {
   };
   const sendReport = (): void => {
     const version = versions.get(site) ?? null;
-    const report: FleetReport = {
-      ...{ site, at: Math.floor(Date.now() / 1_000), state: "applied", etag: String(version) },
-      ...{
-        seen: { fleet: version, site: null },
-        revokedMs: 0,
-        boxes: [],
-        cluster: "",
-        clusterKey: "0".repeat(16),
-        nodes: 3,
-        voters: 3,
-        tolerates: 1,
-        agent: "0.1.0",
-        software: {},
-        failed: 0,
-        health: "ok",
-        problems: [],
-        trusts: [],
-      },
-    };
+    const report: FleetReport = { ...SAMPLE_REPORT, site, seen: { fleet: version, site: null } };
     uplink.publishReport(signJson("report", report, [identity]));
   };
   const uplink = new Uplink({

@@ -46,7 +46,7 @@ const list: Command = {
       state: stateOf(name, report),
       about: ABOUT[name] ?? "",
     }));
-    printResult(args, addons, drawTable(["ADD-ON", "STATE", "ABOUT"], addons.map(Object.values)).join("\n"));
+    printResult(args, addons, drawTable(["ADD-ON", "STATE", "ABOUT"], addons.map(Object.values)));
   },
 };
 

@@ -42,7 +42,7 @@ export const captureCommand: Command = {
       await sendSnapshot((begin) => post("/stream/snapshot", { table, begin }));
       lines.push(`Sent all rows of ${table} to the stream.`);
     }
-    printResult(args, { captured }, lines.join("\n"));
+    printResult(args, { captured }, lines);
   },
 };
 

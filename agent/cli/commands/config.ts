@@ -1,7 +1,6 @@
 import { SETTINGS, type Setting, variableOf } from "../../core/config/settings.ts";
 import type { SettingShown } from "../../core/startup/live-settings.ts";
 import { offsetAt } from "../../core/store/data/time-zone.ts";
-import { printable } from "../../platform/text/text.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings, formatDefault, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
@@ -49,12 +48,8 @@ const show: Command = {
       throw new TrivetError("command-failed", `Cannot get the agent's settings: ${text.trim()}`);
     const settings = JSON.parse(text) as readonly SettingShown[];
     const titles = ["SETTING", "VALUE", ...(args.has("origin") ? ["SET BY"] : [])];
-    const cells = settings.map(({ name, value, source }) => [
-      name,
-      printable(formatDefault(value)) || "-",
-      source,
-    ]);
-    printResult(args, settings, drawTable(titles, cells).join("\n"));
+    const cells = settings.map(({ name, value, source }) => [name, formatDefault(value) || "-", source]);
+    printResult(args, settings, drawTable(titles, cells));
   },
 };
 
@@ -67,7 +62,7 @@ const timeZone: Command = {
     const local = new Date(Date.now() + 1_000 * offsetAt(zone, Date.now() / 1_000));
     const now = local.toISOString().slice(0, 19).replace("T", " ");
     const { name, tzdata } = zone;
-    printResult(args, { name, tzdata, now }, `${printable(name)}, local time ${now}`);
+    printResult(args, { name, tzdata, now }, `${name}, local time ${now}`);
   },
 };
 

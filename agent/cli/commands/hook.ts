@@ -1,7 +1,7 @@
 import { readFile } from "node:fs/promises";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
-import { type Command, type CommandGroup, EXIT_CODE, printLines, UsageError } from "../command.ts";
+import { type Command, type CommandGroup, EXIT_CODE, printLines, printNote, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { findBroken, listWorking, takeBaseline } from "../verify/baseline.ts";
 
@@ -59,7 +59,7 @@ const verify: Command = {
       deadlineMs: DEADLINE.readMs(args),
     });
     if (broken.length === 0) return EXIT_CODE.done;
-    process.stderr.write(`no longer working: ${broken.join(", ")}\n`);
+    printNote(`no longer working: ${broken.join(", ")}`);
     return EXIT_CODE.failed;
   },
 };

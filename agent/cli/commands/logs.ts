@@ -1,4 +1,3 @@
-import { printable } from "../../platform/text/text.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { ONE_API_FLAG, resolveApis } from "../api-flags.ts";
 import { type Command, JSON_FLAG, printResult } from "../command.ts";
@@ -13,6 +12,6 @@ export const logsCommand: Command = {
       await getApi(resolveApis(args), "/logs"),
       "lines",
     );
-    printResult(args, lines, lines.map(printable).join("\n"));
+    printResult(args, lines, lines);
   },
 };

@@ -1,6 +1,5 @@
 import { describeBytes } from "../../core/placement/score.ts";
 import { type NodeSummary, partOf } from "../../core/status/node-summaries.ts";
-import { printable } from "../../platform/text/text.ts";
 import { alignedRight, drawTable } from "../../platform/text/text-table.ts";
 import type { RunningAgent } from "../../services/maintenance.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
@@ -38,14 +37,7 @@ const list: Command = {
   },
   async run(args) {
     const nodes = await fetchNodes(args);
-    printResult(
-      args,
-      nodes,
-      drawTable(
-        COLUMNS,
-        nodes.map((node) => cellsOf(node).map(printable)),
-      ).join("\n"),
-    );
+    printResult(args, nodes, drawTable(COLUMNS, nodes.map(cellsOf)));
   },
   async tabulate(args) {
     const columns = COLUMNS.map((column) => (typeof column === "string" ? column : column.title));
@@ -82,8 +74,8 @@ const show: Command = {
   flags: [JSON_FLAG, ONE_API_FLAG],
   async run(args) {
     const parts = await fetchHardware(args);
-    const rows = Object.entries(parts).map(([part, found]) => [part, `${found ?? "-"}`].map(printable));
-    printResult(args, parts, drawTable(["PART", "FOUND"], rows).join("\n"));
+    const rows = Object.entries(parts).map(([part, found]) => [part, `${found ?? "-"}`]);
+    printResult(args, parts, drawTable(["PART", "FOUND"], rows));
   },
   tabulate: async (args) => ({
     columns: ["PART", "FOUND"],
@@ -188,7 +180,7 @@ const remove: Command = {
     );
     const advice = isStolen ? `${await followNewKey(args)}\n${IF_STOLEN}` : `\n${IF_KEPT}`;
     const { id, name } = Object(response["removed"]);
-    const removed = printable(`${name || node} (${String(id).slice(0, 8)})`);
+    const removed = `${name || node} (${String(id).slice(0, 8)})`;
     const text = `Removed ${removed} from the cluster. If it comes back, the others ignore it.${advice}`;
     printResult(args, response, withWarning(text, response));
   },
@@ -201,5 +193,5 @@ export const nodeCommand: CommandGroup = {
 };
 
 function withWarning(text: string, { warning }: Readonly<Record<string, unknown>>): string {
-  return typeof warning === "string" ? `${text}\nWarning: ${printable(warning)}` : text;
+  return typeof warning === "string" ? `${text}\nWarning: ${warning}` : text;
 }

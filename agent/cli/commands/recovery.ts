@@ -8,7 +8,6 @@ import type { Loaded, LoadRequest } from "../../core/datastore/sql-service.ts";
 import type { RecoveryPlan } from "../../core/membership/lifecycle/recovery.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { count } from "../../platform/text/count.ts";
-import { printable } from "../../platform/text/text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
@@ -200,5 +199,5 @@ export const recoverCommand: Command = {
 
 function describePlan({ node, lastWriteMs, lost }: RecoveryPlan): string {
   const last = lastWriteMs > 0 ? ` Its last write is from ${new Date(lastWriteMs).toISOString()}.` : "";
-  return printable(`This node is ${node}.${last} Unreachable: ${lost.join(", ") || "none"}.`);
+  return `This node is ${node}.${last} Unreachable: ${lost.join(", ") || "none"}.`;
 }

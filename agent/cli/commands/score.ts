@@ -1,5 +1,4 @@
 import type { AgentScore } from "../../core/status/agent-status.ts";
-import { printable } from "../../platform/text/text.ts";
 import { alignedRight, drawTable, type TextColumn } from "../../platform/text/text-table.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
@@ -16,7 +15,7 @@ export const scoreCommand: Command = {
   async run(args) {
     const response = await getApi(resolveApis(args), "/score");
     const lines = formatScore(parseResponse<AgentScore>(response, "node", "dimensions", "obstacles"));
-    printLines(args.has("json") ? [response.text.trimEnd()] : lines);
+    printLines(args.has("json") ? response.text.trimEnd() : lines);
   },
 };
 
@@ -41,14 +40,14 @@ function formatScore(report: AgentScore): string[] {
   const figures = dimensions.flatMap((dimension) => dimension.figures);
   const helpful = figures.filter(({ gain }) => gain >= GAIN_MIN).sort((a, b) => b.gain - a.gain);
   return [
-    `${printable(node.name)}: ${points}, ${mayVote ? "eligible to vote" : "not eligible to vote"}`,
-    ...(machine === null ? [] : [`  ${printable(machine)}`]),
-    ...obstacles.map(({ text }) => `  ${printable(text)}`),
-    ...(words.length > 0 ? [`  ${printable(words.join(", "))}`] : []),
+    `${node.name}: ${points}, ${mayVote ? "eligible to vote" : "not eligible to vote"}`,
+    ...(machine === null ? [] : [`  ${machine}`]),
+    ...obstacles.map(({ text }) => `  ${text}`),
+    ...(words.length > 0 ? [`  ${words.join(", ")}`] : []),
     "",
     ...drawTable(COLUMNS, dimensions.flatMap(dimensionRows)),
     ...(helpful.length > 0 ? ["", "To raise the score (maximum gain in points):"] : []),
-    ...helpful.map(({ gain, advice }) => `${`+${Math.round(gain)}`.padStart(5)}  ${printable(advice ?? "")}`),
+    ...helpful.map(({ gain, advice }) => `${`+${Math.round(gain)}`.padStart(5)}  ${advice ?? ""}`),
   ];
 }
 
@@ -59,7 +58,7 @@ function dimensionRows({ name, weight, mark, figures }: Dimension): string[][] {
 
 function figureRow({ name, shown, worst, best, mark, gain }: Figure): string[] {
   const lost = gain >= GAIN_MIN ? `-${Math.round(gain)}` : "";
-  return [`  ${name}`, shown, percent(mark), lost, `${worst} .. ${best}`].map(printable);
+  return [`  ${name}`, shown, percent(mark), lost, `${worst} .. ${best}`];
 }
 
 function percent(share: number | null): string {

@@ -1,7 +1,6 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { describeHealth } from "../../core/status/health.ts";
 import { describeProblem, needsAttention } from "../../core/status/problems.ts";
-import { printable } from "../../platform/text/text.ts";
 import { LiveScreen } from "../../platform/text/text-table.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { requestApi } from "../api-client.ts";
@@ -132,7 +131,7 @@ function obstacleTo(goal: Goal, status: StatusResponse): string | null {
     const fault = problems.find(
       ({ id, subject }) => id === "head-office-is-unreachable" && subject === "broker",
     );
-    return fault ? printable(fault.text) : fleet.isLinked ? null : "The site is still connecting.";
+    return fault ? fault.text : fleet.isLinked ? null : "The site is still connecting.";
   }
   const isReached = raft.leader !== null && cluster.failuresTolerated >= (goal === "ha" ? 1 : 0);
   return isReached ? null : `Status: ${describeHealth(status)}`;

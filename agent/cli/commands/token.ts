@@ -1,5 +1,4 @@
 import { UNIT_MS } from "../../core/config/duration.ts";
-import { printable } from "../../platform/text/text.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
@@ -119,7 +118,7 @@ const list: Command = {
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   async run(args) {
     const tokens = await fetchTokens(args);
-    printResult(args, tokens, drawTable(COLUMNS, formatRows(tokens)).join("\n"));
+    printResult(args, tokens, drawTable(COLUMNS, formatRows(tokens)));
   },
   tabulate: async (args) => ({ columns: COLUMNS, values: formatRows(await fetchTokens(args)) }),
 };
@@ -169,7 +168,7 @@ async function fetchTokens(args: ParsedArguments): Promise<Tokens> {
 }
 
 function formatRows({ access, join }: Tokens): readonly (readonly string[])[] {
-  return [...access.map(formatAccessToken), ...join.map(formatJoinToken)].map((row) => row.map(printable));
+  return [...access.map(formatAccessToken), ...join.map(formatJoinToken)];
 }
 
 function formatAccessToken({ name, role, topics, expiresMs, share }: AccessToken): readonly string[] {

@@ -13,6 +13,7 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
+  printNote,
   printResult,
   UsageError,
 } from "../command.ts";
@@ -101,7 +102,7 @@ async function follow(installer: ApiAddress, id: string): Promise<Transaction> {
         "Another installation has started. For the result of this one, see journalctl -u trivet-firmware.",
       );
     if (["end", "reboot", "reboot-back"].includes(transaction.step)) return transaction;
-    if (transaction.step !== printedStep) process.stderr.write(`${transaction.step}\n`);
+    if (transaction.step !== printedStep) printNote(transaction.step);
     printedStep = transaction.step;
   }
 }

@@ -4,7 +4,6 @@ import { basename, dirname, join, relative, resolve } from "node:path";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { printable } from "../../platform/text/text.ts";
 import { alignedRight, drawTable, LiveScreen, type TextColumn } from "../../platform/text/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { ADMIN_KUBECONFIG } from "../../privileged/kubernetes-host/host.ts";
@@ -205,7 +204,7 @@ function lineView(intro: readonly string[], hint: string): ShowNodes {
       const line = describeNode(view);
       if (view.state === "new" || shown.get(view.name) === line) continue;
       shown.set(view.name, line);
-      process.stdout.write(`${line}\n`);
+      printLines([line]);
     }
     if (isHintShown || !isAgreed(views)) return;
     isHintShown = true;
@@ -243,7 +242,7 @@ function drawCluster(nodes: readonly DevNodeView[]): string[] {
   const unhealthy = nodes.filter(({ reason }) => reason !== "");
   return [
     ...drawTable(COLUMNS, nodes.map(drawNode)),
-    ...unhealthy.map(({ name, reason }) => `${name} ${printable(reason)}`),
+    ...unhealthy.map(({ name, reason }) => `${name} ${reason}`),
   ];
 }
 
@@ -299,8 +298,7 @@ export class DevEvents {
 function describeNode({ name, state, status, api, pid, reason }: DevNodeView): string {
   if (state === "new" || state === "stopped") return `${name} ${state}`;
   if (state === "starting") return `${name} starting, process ${pid}, API ${api}`;
-  if (status === undefined)
-    return `${name} ${state === "up" ? "is not responding" : `${state}: ${printable(reason)}`}`;
+  if (status === undefined) return `${name} ${state === "up" ? "is not responding" : `${state}: ${reason}`}`;
   return `${name} ${status.raft.role}, term ${status.raft.term}`;
 }
 

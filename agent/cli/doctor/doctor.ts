@@ -6,14 +6,20 @@ import { needsAttention, type Problem } from "../../core/status/problems.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import { count } from "../../platform/text/count.ts";
-import { printable } from "../../platform/text/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
 import { isAboutChange } from "../../services/fleet/site/change-problems.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { resolveApis } from "../api-flags.ts";
-import { type Command, JSON_FLAG, type ParsedArguments, printResult, UsageError } from "../command.ts";
+import {
+  type Command,
+  JSON_FLAG,
+  type ParsedArguments,
+  printNote,
+  printResult,
+  UsageError,
+} from "../command.ts";
 import { checkCodeOf, formatProblems, forReader, withEntry } from "../troubleshooting.ts";
 import { type Box, readBox, toError } from "./box.ts";
 import { type CheckResult, runChecks } from "./checks.ts";
@@ -41,8 +47,8 @@ export const doctorCommand: Command = {
     const path = args.text("report");
     if (box !== null && path !== undefined) {
       await writeReport(path, box, results, args.text("log-file"));
-      process.stderr.write(
-        `Wrote ${path}. It contains the names and addresses of your boxes, so review it before you share it.\n`,
+      printNote(
+        `Wrote ${path}. It contains the names and addresses of your boxes, so review it before you share it.`,
       );
     }
     return code;
@@ -72,12 +78,12 @@ export function printResults(args: ParsedArguments, found: readonly CheckResult[
   const problems = found.filter(isProblem).filter(needsAttention);
   const lines = [
     ...results.flatMap((each) =>
-      isProblem(each) ? formatProblems([each], label) : printable(`${label(each)}${each.text}`),
+      isProblem(each) ? formatProblems([each], label) : `${label(each)}${each.text}`,
     ),
     "",
     `${count(problems.length, "problem")}, ${total("ok")} ok, ${total("skipped")} skipped.`,
   ];
-  printResult(args, { problems: problems.length, results }, lines.join("\n"));
+  printResult(args, { problems: problems.length, results }, lines);
   return checkCodeOf(problems);
 }
 

@@ -2,7 +2,7 @@ import { isPlainInsert, notUtf8 } from "../../core/datastore/split-script.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
 import { readSqlShape } from "../../core/store/sql/sql-shape.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { printLines, UsageError } from "../command.ts";
+import { printData, printNote, UsageError } from "../command.ts";
 import { ScriptDatabase } from "./local-sqlite.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";
 import { printResults, runAndPrint, type SqlShell } from "./sql-shell.ts";
@@ -11,7 +11,7 @@ import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
 /** Executes a script of any size and stops at the first error. */
 export class ScriptRunner {
   readonly #shell: SqlShell;
-  readonly #script = new SqlScript((note) => process.stderr.write(`${note}\n`));
+  readonly #script = new SqlScript(printNote);
   /** The line on which the current statement ends, or 0 if no line applies. */
   #line = 0;
   /**
@@ -143,7 +143,7 @@ export class ScriptRunner {
     if (part === "more") return;
     this.#line = 0;
     const results = [{ rows_affected: await this.#database.send(client.apis) }];
-    if (isJson) printLines([JSON.stringify({ results })]);
+    if (isJson) printData([JSON.stringify({ results })]);
     else printResults(results, mode);
     this.#hasWritten = true;
     await this.#database.remove();

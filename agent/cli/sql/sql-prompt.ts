@@ -6,7 +6,7 @@ import { didYouMean } from "../../core/config/config-error.ts";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { printable } from "../../platform/text/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { printLines, UsageError } from "../command.ts";
+import { printData, printLines, printNote, UsageError } from "../command.ts";
 import { SQL_MODES, type SqlMode } from "../sql-mode.ts";
 import { fetchBackup } from "../whole-database.ts";
 import { SqlScript } from "./sql-script.ts";
@@ -48,7 +48,7 @@ export class SqlPrompt {
   #shell: SqlShell;
   readonly #terminal: Interface;
   #history: readonly string[] = readHistory();
-  readonly #script = new SqlScript((note) => process.stderr.write(`${note}\n`));
+  readonly #script = new SqlScript(printNote);
   #pending = "";
   #hasQuit = false;
   /** Aborts the running statements. Null while the prompt is idle. */
@@ -136,7 +136,7 @@ export class SqlPrompt {
     if (name === ".dump") await fetchBackup(this.#shell.client.apis, { isSql: true }, "-");
     else if (name === ".help") printLines(helpLines());
     else if (name === ".mode") this.#shell = { ...this.#shell, mode: parseMode(operand) };
-    else if (name === ".schema") printLines(await this.#list(schemaQuery(operand)));
+    else if (name === ".schema") printData(await this.#list(schemaQuery(operand)));
     else if (name === ".tables") printLines(await this.#list(`${TABLES} ORDER BY name`));
     else if (name === ".quit") {
       this.#hasQuit = true;
@@ -192,7 +192,7 @@ function schemaQuery(table: string): string {
 }
 
 function printError(error: unknown): void {
-  process.stderr.write(`${messageOf(error)}\n`);
+  printNote(messageOf(error));
 }
 
 function tooLongToType(): TrivetError {

@@ -1,6 +1,6 @@
 import { once } from "node:events";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { printLines } from "../command.ts";
+import { printData } from "../command.ts";
 import { formatResult, type SqlMode, type SqlResult } from "../sql-mode.ts";
 import { querySnapshot } from "./local-sqlite.ts";
 import type { SqlClient } from "./sql-client.ts";
@@ -18,7 +18,7 @@ export interface SqlShell {
 export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?: AbortSignal): Promise<void> {
   try {
     const { results, text } = await shell.client.run(request, signal);
-    if (shell.isJson) printLines([text.trimEnd()]);
+    if (shell.isJson) printData([text.trimEnd()]);
     else printResults(results.slice(request.repeated), shell.mode);
   } catch (cause) {
     const [sql = "", ...more] = request.statements;
@@ -29,7 +29,7 @@ export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?:
 }
 
 export function printResults(results: readonly SqlResult[], mode: SqlMode): void {
-  printLines(results.flatMap((result) => formatResult(result, mode)));
+  printData(results.flatMap((result) => formatResult(result, mode)));
 }
 
 /** Prints a result of any size, in its batches. Only CSV continues seamlessly. A table needs its column widths in advance, so it starts anew. */
@@ -39,7 +39,7 @@ export async function printAll(
 ): Promise<void> {
   let titles = 0;
   for await (const result of batches) {
-    if (!printLines(formatResult(result, mode).slice(titles))) await once(process.stdout, "drain");
+    if (!printData(formatResult(result, mode).slice(titles))) await once(process.stdout, "drain");
     titles = mode === "csv" ? 1 : 0;
   }
 }

@@ -1,5 +1,5 @@
 import { readClusterKey } from "../../cli/agent-settings.ts";
-import type { ParsedArguments } from "../../cli/command.ts";
+import { type ParsedArguments, printNote } from "../../cli/command.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { PolledSite } from "../fleet/broker/fleet-broker.ts";
@@ -58,5 +58,5 @@ function unchecked(site: string): string {
 }
 
 function tell(text: string): void {
-  process.stderr.write(`${text}\n`);
+  printNote(text);
 }

@@ -7,7 +7,6 @@ import { type ParsedArguments, printResult, UsageError } from "../../cli/command
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { count } from "../../platform/text/count.ts";
-import { printable } from "../../platform/text/text.ts";
 import { NODE_NAME } from "../../services/kubernetes/box-layout.ts";
 import { formatYaml } from "../fleet/directory/document-file.ts";
 import { knownFleet, knownSite, toText } from "../fleet/directory/fleet-file.ts";
@@ -46,9 +45,7 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
   const isUsed = card.has(STATUS) && !card.has(KEY);
   if ((label !== null || card.has(KEY) || isUsed) && label?.["ownerId"] !== ownerId) {
     const other =
-      label?.["site"] && label["site"] !== site
-        ? `site ${printable(String(label["site"]))}`
-        : "another cluster";
+      label?.["site"] && label["site"] !== site ? `site ${String(label["site"])}` : "another cluster";
     throw new UsageError(`This card belongs to ${other}. To reuse it, flash it again`);
   }
   const name = args.text("name") ?? String(label?.["name"] ?? `box-${randomBytes(3).toString("hex")}`);
@@ -106,11 +103,7 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     "Eject it, and boot the box from it. Until then, anyone who has the card can read its secrets.",
     `If the box does not come up, read ${STATUS} on the card.`,
   ];
-  printResult(
-    args,
-    { name, site, sshKeys: sshKeys?.length ?? null, packages: packages?.names ?? [] },
-    lines.join("\n"),
-  );
+  printResult(args, { name, site, sshKeys: sshKeys?.length ?? null, packages: packages?.names ?? [] }, lines);
 }
 
 function describeStart(boxes: number): string {

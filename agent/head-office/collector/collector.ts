@@ -16,7 +16,7 @@ import {
   sealReceipt,
 } from "../../services/fleet/private-message.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
-import { type FleetReport, openReport } from "../../services/fleet/site/fleet-report.ts";
+import { type FleetReport, openReport } from "../../services/fleet/site/report-format.ts";
 import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { REFRESH_MS } from "../database/read-views.ts";
@@ -146,7 +146,7 @@ export class Collector {
       "trivet_site_version_info",
       "Always 1. The labels are the versions of the site's agent and of its fleet document.",
       sites.flatMap(({ site, report }) =>
-        report ? [[{ site, agent: `${report.agent}`, document: `${report.seen.fleet}` }, 1] as const] : [],
+        report ? [[{ site, agent: report.agent, document: `${report.seen.fleet}` }, 1] as const] : [],
       ),
     );
     // Labels: site

@@ -11,7 +11,6 @@ import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { count } from "../../platform/text/count.ts";
-import { printable } from "../../platform/text/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { SiteView, TableView, Verified } from "../database/views.ts";
 import { COMMAND_HEADER, DEFAULT_ADDRESS, readToken, TOKEN_FILE } from "./web-server.ts";
@@ -53,9 +52,9 @@ export async function verify(args: ParsedArguments): Promise<number> {
   );
   const lines = [
     ...(verified ? describe(site, table, verified) : []),
-    ...(problem ? [`Problem: ${printable(problem)}.`] : []),
+    ...(problem ? [`Problem: ${problem}.`] : []),
   ];
-  printResult(args, { ...verified, problem }, lines.join("\n"));
+  printResult(args, { ...verified, problem }, lines);
   return verified?.extra === 0 && problem === null ? EXIT_CODE.done : EXIT_CODE.degraded;
 }
 
@@ -93,5 +92,5 @@ async function callCollector(args: ParsedArguments, method: string, path: string
   if (response.ok) return text;
   if (response.status === 401)
     throw new UsageError("The collector needs its token. Pass it with --token-file FILE");
-  throw new TrivetError("command-failed", printable(text.trim().slice(0, 1_000)));
+  throw new TrivetError("command-failed", text.trim().slice(0, 1_000));
 }

@@ -11,7 +11,6 @@ import {
 import { YES_FLAG } from "../../cli/confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { printable } from "../../platform/text/text.ts";
 import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY } from "../fleet/broker/with-broker.ts";
 import { exclusively } from "../fleet/directory/fleet-file.ts";
 import { GRANT_KEY } from "../fleet/directory/secrets.ts";
@@ -115,7 +114,7 @@ async function join(args: ParsedArguments): Promise<number> {
   const text =
     fault === null
       ? "This site has joined the fleet and is connected to the broker."
-      : `Saved ${path}, but this site cannot connect to the broker: ${printable(String(fault))}\nThe site will keep retrying. Check with trivet status.`;
+      : `Saved ${path}, but this site cannot connect to the broker: ${String(fault)}\nThe site will keep retrying. Check with trivet status.`;
   printResult(args, response, text);
   return fault === null ? EXIT_CODE.done : EXIT_CODE.degraded;
 }

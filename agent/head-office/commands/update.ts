@@ -166,7 +166,7 @@ async function printManifest(args: ParsedArguments): Promise<void> {
     ...manifest.files.map(({ name, bytes, sha256 }) => `  ${name}  ${bytes} bytes  ${sha256}`),
     `signed by ${signedBy.join(", ") || "no key (boxes reject unsigned artifacts)"}`,
   ];
-  printResult(args, { ...manifest, signedBy }, lines.join("\n"));
+  printResult(args, { ...manifest, signedBy }, lines);
 }
 
 function open(path: string): Promise<OpenArtifact> {

@@ -1,6 +1,7 @@
+import * as v from "valibot";
 import { atDesk } from "../../core/status/problems.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
-import { parseProblems } from "../../services/fleet/site/reported-problems.ts";
+import { PROBLEMS } from "../../services/fleet/site/reported-problems.ts";
 import type { RunningStep } from "../fleet/rollout/rollout.ts";
 import { type Cell, type Cells, storable, type Transaction } from "./database.ts";
 import { SiteStream, type TableState } from "./site-stream.ts";
@@ -92,7 +93,7 @@ function toLine([site, health, state, document, agent, problems]: Cells): SiteLi
   return {
     ...{ site: `${site}`, health: `${health}`, state: `${state}` },
     ...{ document: document ? `${document}` : null, agent: agent ? `${agent}` : null },
-    problems: (parseProblems(JSON.parse(`${problems}`)) ?? []).map((problem) => atDesk(problem, `${site}`)),
+    problems: v.parse(PROBLEMS, JSON.parse(`${problems}`)).map((problem) => atDesk(problem, `${site}`)),
   };
 }
 

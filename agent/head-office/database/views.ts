@@ -33,7 +33,7 @@ export interface SiteLine {
 }
 
 export interface SiteView extends SiteLine {
-  /** Parts of the site's last report. A site can sign anything, so the page must not rely on their types. */
+  /** Parts of the site's last report. */
   readonly report: {
     readonly at?: number;
     readonly boxes?: readonly {

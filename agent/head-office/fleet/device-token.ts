@@ -1,4 +1,4 @@
-import { type ParsedArguments, parseChoice, printResult, UsageError } from "../../cli/command.ts";
+import { type ParsedArguments, parseChoice, printNote, printResult, UsageError } from "../../cli/command.ts";
 import { readDeviceFlags } from "../../cli/device-flags.ts";
 import { hashAccessToken, newAccessToken, parseTokenName } from "../../core/security/access-tokens.ts";
 import { DEVICE_ROLES } from "../../services/fleet/document/fleet-document.ts";
@@ -26,6 +26,6 @@ export async function createDeviceToken(args: ParsedArguments): Promise<void> {
   });
   const added = `Added ${name} to ${path}. It works once you have published that file.`;
   if (passwordHash !== undefined) return printResult(args, { name }, added);
-  process.stderr.write(`${added}\n`);
+  printNote(added);
   printResult(args, { name, token }, token);
 }

@@ -74,7 +74,7 @@ export async function enrol(args: ParsedArguments): Promise<void> {
     file: sitePaths(site).credentials,
     passwordFile,
   }));
-  printResult(args, result, lines.join("\n"));
+  printResult(args, result, lines);
 }
 
 /** Returns the files with the secrets that `trivet card` gives to each box of the site. */
@@ -113,7 +113,7 @@ export async function rekey(args: ParsedArguments): Promise<void> {
     `- Plug in a box with a card from trivet card --site ${site}. Or copy the file to a box of the site, and run trivet site join ${site}.site there.`,
     "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
   ];
-  printResult(args, { site, file, passwordFile }, lines.join("\n"));
+  printResult(args, { site, file, passwordFile }, lines);
 }
 
 /**

@@ -118,7 +118,7 @@ export async function grant(args: ParsedArguments): Promise<void> {
       : []),
     ...(fleet.hasServer ? [COPY_SERVER] : []),
   ];
-  printResult(args, { ...issued, file }, lines.join("\n"));
+  printResult(args, { ...issued, file }, lines);
 }
 
 function parseSites(args: ParsedArguments, fleet: Fleet, fallback: Grant["sites"]): Grant["sites"] {
@@ -187,7 +187,7 @@ export async function listGrants(args: ParsedArguments): Promise<void> {
     const state = each.isRevoked ? "revoked" : isValid(each) ? "valid" : "expired";
     return [each.name, each.role, each.sites?.join(",") ?? "all", formatTime(each.expiresMs), state];
   });
-  printResult(args, grants, drawTable(["NAME", "ROLE", "SITES", "EXPIRES", "STATE"], rows).join("\n"));
+  printResult(args, grants, drawTable(["NAME", "ROLE", "SITES", "EXPIRES", "STATE"], rows));
 }
 
 /** Revokes a person's grants. Resolves with exit code 3 if a site has not confirmed that yet. */
@@ -225,7 +225,7 @@ export async function revoke(args: ParsedArguments): Promise<number> {
       : `Not confirmed yet by ${describeSites(unconfirmed)}. A site gets the revocation when it connects.`,
     ...(known.hasServer ? [COPY_SERVER] : []),
   ];
-  printResult(args, { revoked: name, unconfirmed }, lines.join("\n"));
+  printResult(args, { revoked: name, unconfirmed }, lines);
   return unconfirmed.length === 0 ? EXIT_CODE.done : EXIT_CODE.degraded;
 }
 

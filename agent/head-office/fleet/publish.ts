@@ -1,6 +1,6 @@
 import { isUtf8 } from "node:buffer";
 import { buffer } from "node:stream/consumers";
-import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { EXIT_CODE, type ParsedArguments, printNote, printResult, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
@@ -48,8 +48,8 @@ export async function get(args: ParsedArguments): Promise<void> {
   // The output is the base of the next edit, which must not make the rules for the pilots permanent.
   const content = withoutRollout(published);
   if (published.rollout)
-    process.stderr.write(
-      `The rollout ${published.rollout.file} is unfinished. This document omits its changes, so publishing it reverts them.\n`,
+    printNote(
+      `The rollout ${published.rollout.file} is unfinished. This document omits its changes, so publishing it reverts them.`,
     );
   printResult(args, content, formatYaml(content).trimEnd());
 }

@@ -1,4 +1,4 @@
-import { type ParsedArguments, printResult } from "../../cli/command.ts";
+import { type ParsedArguments, printNote, printResult } from "../../cli/command.ts";
 import { describePatches, describeSoftware } from "../../cli/format-status.ts";
 import { checkCodeOf, formatProblems, withEntry } from "../../cli/troubleshooting.ts";
 import {
@@ -9,11 +9,10 @@ import {
   worstFirst,
 } from "../../core/status/problems.ts";
 import { count } from "../../platform/text/count.ts";
-import { printable } from "../../platform/text/text.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
-import type { BoxReport } from "../../services/fleet/site/fleet-report.ts";
+import type { BoxReport } from "../../services/fleet/site/report-format.ts";
 import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import type { FleetBroker, PolledSite } from "./broker/fleet-broker.ts";
 import { withBroker } from "./broker/with-broker.ts";
@@ -71,10 +70,7 @@ export async function showSites(args: ParsedArguments): Promise<number> {
     const onProgress = process.stderr.isTTY ? showProgress : undefined;
     const reports = [...(await broker.reports({ only, onProgress }))];
     // If neither the broker nor this directory has the document, the other sites still show that one is missing.
-    const reported = reports.reduce(
-      (most, [, { report }]) => Math.max(most, Number(report?.seen.fleet) || 0),
-      0,
-    );
+    const reported = reports.reduce((most, [, { report }]) => Math.max(most, report?.seen.fleet ?? 0), 0);
     const newest = documents.get("")?.version ?? (reported || undefined);
     const keys = keyIdsOf(fleet);
     const sites = reports
@@ -85,12 +81,8 @@ export async function showSites(args: ParsedArguments): Promise<number> {
     const unhealthy = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
     const shown = args.has("behind") ? unhealthy : sites;
     if (only === undefined)
-      printResult(
-        args,
-        shown.map(withEntries),
-        [...formatTable(shown), formatSummary(sites, newest)].join("\n"),
-      );
-    else printResult(args, sites.map(withEntries)[0], sites.flatMap(formatDetails).join("\n"));
+      printResult(args, shown.map(withEntries), [...formatTable(shown), formatSummary(sites, newest)]);
+    else printResult(args, sites.map(withEntries)[0], sites.flatMap(formatDetails));
     await resendTo(broker, sites);
     return checkCodeOf(sites.flatMap(({ problems }) => problems));
   });
@@ -108,7 +100,7 @@ async function resendTo(broker: FleetBroker, sites: readonly SiteStatus[]): Prom
     (served) => served.length > 0 && `Sent the missing documents again to ${describeSites(served)}.`,
     (error: unknown) => `Cannot send the missing documents again. ${messageOf(error)}`,
   );
-  if (note) process.stderr.write(`${note}\n`);
+  if (note) printNote(note);
 }
 
 /** Rates one site. `published` has the versions of its two documents, and `keys` has the IDs of the keys in fleet.json. */
@@ -170,13 +162,13 @@ function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): 
     describeSoftware(software) || "-",
     lastSeen,
   ];
-  return cells.map((cell) => printable(String(cell ?? "-")));
+  return cells.map((cell) => String(cell ?? "-"));
 }
 
 function formatTable(sites: readonly SiteStatus[]): readonly string[] {
   const rows = sites.map((site) => {
     const [first = "", ...rest] = site.problems.filter(needsAttention).map(({ text }) => text);
-    return [...formatCells(site), printable(rest.length > 0 ? `${first} (and ${rest.length} more)` : first)];
+    return [...formatCells(site), rest.length > 0 ? `${first} (and ${rest.length} more)` : first];
   });
   return rows.length > 0 ? [...drawTable([...COLUMNS, "PROBLEM"], rows), ""] : [];
 }
@@ -190,10 +182,10 @@ function formatDetails(site: SiteStatus): readonly string[] {
   const line = (title: string, text: string): string => `${title.toLowerCase().padEnd(10)} ${text}`;
   return [
     ...formatCells(site).map((cell, nth) => line(COLUMNS[nth] ?? "", cell)),
-    ...(patchedAt ? [line("patched", printable(formatPatches(patchedAt, boxes)))] : []),
+    ...(patchedAt ? [line("patched", formatPatches(patchedAt, boxes))] : []),
     ...(backupAt ? [line("backup", formatTime(backupAt))] : []),
     ...(unsentSince ? [line("unsent", `since ${formatTime(unsentSince)}`)] : []),
-    ...(lost ? [line("lost", printable(`${lost} messages never reached head office`))] : []),
+    ...(lost ? [line("lost", `${lost} messages never reached head office`)] : []),
     ...formatProblems(site.problems, ({ severity }) => line(severity, "")),
   ];
 }

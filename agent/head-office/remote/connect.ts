@@ -51,7 +51,7 @@ export function connect(args: ParsedArguments): Promise<void> {
           `Kubernetes   export KUBECONFIG=${kubeconfig}`,
           `SSH          ssh -o ProxyCommand='${proxyCommand}' root@BOX.${name}    # in this directory`,
         ];
-        printResult(args, { dashboard, kubeconfig, proxyCommand }, lines.join("\n"));
+        printResult(args, { dashboard, kubeconfig, proxyCommand }, lines);
         await client.broker.closed;
         throw new TrivetError("broker-unreachable", "The broker has closed the connection. Connect again.");
       },

@@ -1,3 +1,4 @@
+import * as v from "valibot";
 import {
   type Command,
   EXIT_CODE,
@@ -6,20 +7,26 @@ import {
   type ParsedArguments,
   parseArguments,
   parseChoice,
-  printLines,
+  printData,
+  printNote,
   type Table,
   UsageError,
 } from "../../cli/command.ts";
 import { formatResult, SQL_MODES } from "../../cli/sql-mode.ts";
+import { object, parse } from "../../core/config/schema.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { printable } from "../../platform/text/text.ts";
-import { messageOf } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { LOGIN_FLAGS, parseSitesFlag } from "../fleet/broker/with-broker.ts";
 import { knownFleet } from "../fleet/directory/fleet-file.ts";
 import { Site } from "./site.ts";
 import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
 
 const SITES_AT_ONCE = 16;
+const TABLE = object({
+  columns: v.array(v.string()),
+  types: v.exactOptional(v.array(v.string())),
+  values: v.array(v.array(v.nullable(v.union([v.string(), v.number(), v.bigint(), v.boolean()])))),
+});
 
 export const NODE_FLAG: FlagSpec = {
   name: "node",
@@ -60,13 +67,29 @@ export async function runAtSites(
     const names = listed ?? (await findLabelled(client, label ?? "", value));
     await client.follow(names);
     const siteOf = (name: string) => new Site(client, name, remote.text("node") ?? null);
-    if (only !== undefined)
-      return command.run({ ...args, site: isPassThrough ? siteOf(only) : await siteOf(only).prepare("api") });
+    if (only !== undefined) {
+      const site = isPassThrough ? siteOf(only) : await siteOf(only).prepare("api");
+      return command.run({ ...args, site }).catch(blameSite);
+    }
     return printTables(args, names, async (name) => {
       const site = await siteOf(name).prepare("api");
-      return tabulate?.({ ...args, site }).finally(() => site.agent.destroy());
+      return tabulate?.({ ...args, site })
+        .then((table) => parse(TABLE, table, (faults) => new TypeError(faults)))
+        .catch(blameSite)
+        .finally(() => site.agent.destroy());
     });
   });
+}
+
+/** A command trusts the shape of its own agent's responses. A site's may have any shape, and must fail only that site. */
+function blameSite(cause: unknown): never {
+  if (!(cause instanceof TypeError || cause instanceof RangeError)) throw cause;
+  const advice = "It may run another release of Trivet, or one of its boxes may be compromised.";
+  throw new TrivetError(
+    "malformed-message",
+    `The site's response is malformed (${cause.message}). ${advice}`,
+    { cause },
+  );
 }
 
 /** Resolves with those of the grant's sites whose document has this label. Throws a `UsageError` if there are none. */
@@ -106,12 +129,12 @@ async function printTables(
       result.status === "rejected"
         ? messageOf(result.reason)
         : `It has other columns: ${table?.columns.join(", ")}.`;
-    process.stderr.write(`trivet: ${sites[nth]}: ${printable(reason)}\n`);
+    printNote(`trivet: ${sites[nth]}: ${reason}`);
     exitCode = EXIT_CODE.failed;
     return [];
   });
   if (first !== undefined)
-    printLines(
+    printData(
       formatResult(
         { columns: ["SITE", ...first.columns], types: ["text", ...(first.types ?? [])], values },
         mode,

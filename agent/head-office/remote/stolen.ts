@@ -1,13 +1,12 @@
 import { readClusterKey } from "../../cli/agent-settings.ts";
-import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { type ParsedArguments, printNote, printResult, UsageError } from "../../cli/command.ts";
 import { askToType, canAsk, LOCKED_OUT } from "../../cli/confirm.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
-import { printable } from "../../platform/text/text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { type FleetDocument, isSealedValue } from "../../services/fleet/document/fleet-document.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
-import { openReport } from "../../services/fleet/site/fleet-report.ts";
+import { openReport } from "../../services/fleet/site/report-format.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { withBroker } from "../fleet/broker/with-broker.ts";
 import { FLEET_FILE, knownFleet, knownSite } from "../fleet/directory/fleet-file.ts";
@@ -26,7 +25,8 @@ export async function stolen(args: ParsedArguments): Promise<void> {
   const noFlags = { ...args, has: () => false, text: () => undefined };
   const published = await readBroker(noFlags, site);
   const warning = published?.report && (await checkClusterKey(noFlags, site, published.report.clusterKey));
-  process.stderr.write(`${LOCKED_OUT}\n${warning ? `Warning: ${warning}\n` : ""}`);
+  printNote(LOCKED_OUT);
+  if (warning) printNote(`Warning: ${warning}`);
   if (canAsk(args))
     await askToType(
       `Site ${site} will be offline until a box with a new card is plugged in.`,
@@ -50,9 +50,9 @@ export async function stolen(args: ParsedArguments): Promise<void> {
             "- The thief can read these sealed values. Change each secret, encrypt it with trivet fleet seal, and publish it:",
           ]
         : ["No published value is sealed for this site."]),
-    ...(sealed ?? []).map((place) => `    ${printable(place)}`),
+    ...(sealed ?? []).map((place) => `    ${place}`),
   ];
-  printResult(args, { site, stolen: boxes, file, passwordFile, sealed }, lines.join("\n"));
+  printResult(args, { site, stolen: boxes, file, passwordFile, sealed }, lines);
 }
 
 /**

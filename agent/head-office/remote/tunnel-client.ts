@@ -1,6 +1,6 @@
 import { randomBytes } from "node:crypto";
 import type { Socket } from "node:net";
-import type { ParsedArguments } from "../../cli/command.ts";
+import { type ParsedArguments, printNote } from "../../cli/command.ts";
 import { lockDirectory } from "../../core/membership/data/instance-lock.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { Scope } from "../../platform/async/scope.ts";
@@ -35,7 +35,7 @@ export async function withTunnels<T>(
 ): Promise<T> {
   const person = readPerson(knownFleet());
   const run = (broker: FleetBroker): Promise<T> => {
-    const scope = new Scope(clock, (error) => process.stderr.write(`trivet: ${messageOf(error)}\n`));
+    const scope = new Scope(clock, (error) => printNote(`trivet: ${messageOf(error)}`));
     return act(new TunnelClient(broker, person, scope)).finally(() => scope.close());
   };
   const { password, grant } = person;

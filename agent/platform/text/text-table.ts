@@ -1,5 +1,6 @@
 // Loading this library takes about 6 MB, so only commands may import this file, and the agent must not.
 import stringWidth from "string-width";
+import { printable } from "./text.ts";
 
 /** A column that is given as a plain string is left-aligned. */
 export type TextColumn = string | { readonly title: string; readonly align: "left" | "right" };
@@ -8,9 +9,10 @@ export function alignedRight(title: string): TextColumn {
   return { title, align: "right" };
 }
 
-/** Returns the lines of a table: titles, a separator and the rows. Cells must already be escaped with `printable`. */
-export function drawTable(columns: readonly TextColumn[], rows: readonly (readonly string[])[]): string[] {
-  const titles = columns.map((column) => (typeof column === "string" ? column : column.title));
+/** Returns the lines of a table: titles, a separator and the rows. It escapes control characters, since that changes the widths. */
+export function drawTable(columns: readonly TextColumn[], cells: readonly (readonly string[])[]): string[] {
+  const titles = columns.map((column) => printable(typeof column === "string" ? column : column.title));
+  const rows = cells.map((row) => row.map(printable));
   const widths = columns.map((_, index) => {
     return [titles, ...rows].reduce((width, row) => Math.max(width, widthOf(row[index] ?? "")), 0);
   });
@@ -59,7 +61,9 @@ export class LiveScreen {
 
   show(lines: readonly string[]): void {
     const { columns, rows } = process.stdout;
-    const fitting = lines.slice(0, Math.max(1, rows - 1)).map((line) => cutToWidth(line, columns - 1));
+    const fitting = lines
+      .slice(0, Math.max(1, rows - 1))
+      .map((line) => cutToWidth(printable(line), columns - 1));
     const text = fitting.map((line) => `${line}${ERASE_TO_LINE_END}\n`).join("");
     if (text === this.#last) return;
     if (this.#last === "") process.once("exit", () => process.stdout.write(SHOW_CURSOR));

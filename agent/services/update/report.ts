@@ -3,7 +3,7 @@ import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { PATCHES } from "../fleet/artifact.ts";
 import type { Installed } from "../fleet/artifact-policy.ts";
 import { type ChangeProblemId, changeProblem, isWait } from "../fleet/site/change-problems.ts";
-import type { SoftwareReport } from "../fleet/site/fleet-report.ts";
+import type { SoftwareReport } from "../fleet/site/report-format.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import { type Failure, SETTINGS_RELEASE, type SiteState } from "./site-state.ts";
 

@@ -1,5 +1,5 @@
 import { PROBLEM_IDS, SEVERITIES } from "../../../agent/core/status/problem-kinds.ts";
-import type { BoxReport, FleetReport } from "../../../agent/services/fleet/site/fleet-report.ts";
+import type { BoxReport, FleetReport } from "../../../agent/services/fleet/site/report-format.ts";
 import type { ReportedProblem } from "../../../agent/services/fleet/site/reported-problems.ts";
 import {
   boolean,

@@ -8,7 +8,7 @@ import { connectAsync } from "mqtt";
 import t, { type Test } from "tap";
 import { type FleetDocument, signDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { formatVersion } from "../../../agent/services/fleet/document/format-version.ts";
-import type { FleetReport } from "../../../agent/services/fleet/site/fleet-report.ts";
+import type { FleetReport } from "../../../agent/services/fleet/site/report-format.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";

@@ -6,10 +6,11 @@ import { connectAsync } from "mqtt";
 import type { Test } from "tap";
 import { type FleetDocument, signDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { idOfKey, signJson } from "../../../agent/services/fleet/signature.ts";
-import type { FleetReport } from "../../../agent/services/fleet/site/fleet-report.ts";
+import type { FleetReport } from "../../../agent/services/fleet/site/report-format.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
 import { runTrivet } from "../run-trivet.ts";
 import { DEADLINE_MS } from "../until.ts";
+import { SAMPLE_REPORT } from "./sample-report.ts";
 
 const COMMAND_MS = 2 * DEADLINE_MS;
 export const BASE_VERSION = 1_000;
@@ -62,16 +63,11 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
     if (overrides === null) return Promise.resolve(online.delete(site));
     online.add(site);
     const report = {
-      ...{ site, at: 1_798_100_060, state: "applied", seen: { fleet: document.version, site: null } },
-      ...{
-        health: "ok",
-        problems: [],
-        nodes: 3,
-        agent: "0.1.0",
-        software: {},
-        trusts: [idOfKey(operator.publicKey)],
-        ...overrides,
-      },
+      ...SAMPLE_REPORT,
+      site,
+      seen: { fleet: document.version, site: null },
+      trusts: [idOfKey(operator.publicKey)],
+      ...overrides,
     };
     return client.publishAsync(status, signJson("report", report, [identity.privateKey]), {
       retain: true,

@@ -7,11 +7,8 @@ import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { PROBLEM_IDS, type ProblemId, SEVERITIES } from "../../../agent/core/status/problem-kinds.ts";
 import { atDesk, createProblem, type Problem } from "../../../agent/core/status/problems.ts";
 import { isAboutChange } from "../../../agent/services/fleet/site/change-problems.ts";
-import {
-  assessSiteHealth,
-  buildReport,
-  type FleetReport,
-} from "../../../agent/services/fleet/site/fleet-report.ts";
+import { assessSiteHealth, buildReport } from "../../../agent/services/fleet/site/fleet-report.ts";
+import type { FleetReport } from "../../../agent/services/fleet/site/report-format.ts";
 import { start } from "../../harness/api/api-fixture.ts";
 import { sampleObserver } from "../../harness/api/sample-observer.ts";
 import { BUNDLE } from "../../harness/bundle.ts";

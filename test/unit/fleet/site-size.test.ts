@@ -1,15 +1,11 @@
 import { t } from "tap";
 import { sizeOfSite } from "../../../agent/head-office/fleet/site-size.ts";
-import { parseReport } from "../../../agent/services/fleet/site/fleet-report.ts";
+import { SAMPLE_REPORT, sampleBox } from "../../harness/fleet/sample-report.ts";
 
 function sizeOf(enrolled: unknown, reported: number): number {
   const fleet = JSON.parse(JSON.stringify({ sites: { "0421": { key: "", boxes: enrolled } } }));
-  const boxes = Array.from({ length: reported }, () => ({ name: "till" }));
-  return sizeOfSite(
-    fleet,
-    "0421",
-    parseReport({ state: "applied", seen: {}, software: {}, problems: [], boxes }),
-  );
+  const boxes = Array.from({ length: reported }, () => sampleBox("till"));
+  return sizeOfSite(fleet, "0421", { ...SAMPLE_REPORT, boxes });
 }
 
 t.test("sizeOfSite() follows a site that has grown, but not one that has lost boxes", async (t) => {

@@ -15,7 +15,7 @@ import {
 import type { FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
 import { PRIVATE_BYTES_MAX } from "../../../services/fleet/private-message.ts";
 import { parseTrustedKey } from "../../../services/fleet/signature.ts";
-import { type FleetReport, openReport } from "../../../services/fleet/site/fleet-report.ts";
+import { type FleetReport, openReport } from "../../../services/fleet/site/report-format.ts";
 import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
 import type { Fleet } from "../directory/fleet-file.ts";
 import { type Copy, Published } from "./published.ts";

@@ -1,5 +1,4 @@
 import { count } from "../../../platform/text/count.ts";
-import { printable } from "../../../platform/text/text.ts";
 import { drawTable } from "../../../platform/text/text-table.ts";
 import { ARCHITECTURES } from "../../../services/fleet/artifact-policy.ts";
 import {
@@ -113,5 +112,5 @@ export function describeChanges(changes: readonly PlannedChange[], sites: number
 }
 
 function shorten(text: string): string {
-  return printable(text.length > VALUE_LENGTH_MAX ? `${text.slice(0, VALUE_LENGTH_MAX)}...` : text);
+  return text.length > VALUE_LENGTH_MAX ? `${text.slice(0, VALUE_LENGTH_MAX)}...` : text;
 }

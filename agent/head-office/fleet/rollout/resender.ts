@@ -7,7 +7,7 @@ import { systemRandom } from "../../../platform/random.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
 import type { FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
 import type { DocumentName } from "../../../services/fleet/site/admission.ts";
-import type { FleetReport } from "../../../services/fleet/site/fleet-report.ts";
+import type { FleetReport } from "../../../services/fleet/site/report-format.ts";
 import { fleetTopics, formatResent, type Resent } from "../../../services/fleet/site/uplink.ts";
 import type { FleetBroker, PolledSite } from "../broker/fleet-broker.ts";
 import type { Copy, Signed } from "../broker/published.ts";

@@ -1,6 +1,6 @@
 import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../../../cli/command.ts";
+import { EXIT_CODE, type ParsedArguments, printNote, printResult, UsageError } from "../../../cli/command.ts";
 import { durationFlag } from "../../../cli/duration-flag.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
 import { Progress } from "../../../cli/transfer.ts";
@@ -291,7 +291,7 @@ class RolloutRun {
 
 export function log(line: string): void {
   showProgress("");
-  process.stderr.write(`${line}\n`);
+  printNote(line);
 }
 
 /** Replaces the current line of a terminal with as much of the text as fits. */

@@ -3,7 +3,8 @@ import type { ProblemId } from "../../../core/status/problem-kinds.ts";
 import { needsAttention } from "../../../core/status/problems.ts";
 import { printable } from "../../../platform/text/text.ts";
 import { isAboutChange, isFailure, isGap, isWait } from "../../../services/fleet/site/change-problems.ts";
-import { type FleetReport, hashDocument } from "../../../services/fleet/site/fleet-report.ts";
+import { hashDocument } from "../../../services/fleet/site/fleet-report.ts";
+import type { FleetReport } from "../../../services/fleet/site/report-format.ts";
 import type { ReportedProblem } from "../../../services/fleet/site/reported-problems.ts";
 import type { PolledSite } from "../broker/fleet-broker.ts";
 import type { Rollout } from "./rollout.ts";
@@ -140,6 +141,7 @@ export function describeProgress(all: readonly SiteProgress[]): string {
   const reasons = [...STAGES.slice(1), "good"]
     .flatMap((each) => all.filter(({ stage, reason }) => stage === each && reason !== undefined))
     .slice(0, NAMES_MAX)
+    // The result has several lines, so a reason must not begin one of its own.
     .map(({ site, reason }) => printable(`  ${site}: ${reason}`));
   return [counts.join(", "), ...reasons].join("\n");
 }

@@ -1,32 +1,18 @@
-import { createHash, type KeyObject } from "node:crypto";
+import { createHash } from "node:crypto";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { RemoteAccess } from "../../../core/config/settings.ts";
 import type { AgentStatus } from "../../../core/status/agent-status.ts";
 import { PROBLEM_LIST } from "../../../core/status/node-problems.ts";
 import type { ProblemId } from "../../../core/status/problem-kinds.ts";
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
-import { isJsonObject, type JsonObject } from "../../../platform/encoding/codec.ts";
-import { TrivetError, unlessInvalid } from "../../../platform/trivet-error.ts";
+import { isJsonObject } from "../../../platform/encoding/codec.ts";
 import type { CheckedDocument } from "../document/fleet-document.ts";
-import { openJson } from "../signature.ts";
 import { changeProblem, isAboutChange, isFailure, isGap, isWait } from "./change-problems.ts";
-import type { SenderStatus } from "./data-sender.ts";
-import {
-  type Health,
-  healthOf,
-  parseProblems,
-  type ReportedProblem,
-  reportProblems,
-} from "./reported-problems.ts";
-
-/** The list is capped because a report must fit into one message, and may be sent over a metered link. */
-const BOXES_MAX = 20;
+import { BOXES_MAX, type BoxReport, type FleetReport, type SoftwareReport } from "./report-format.ts";
+import { healthOf, reportProblems } from "./reported-problems.ts";
 
 /** Describes how up to date the site's backups and the data at head office are. */
-interface DataStatus extends SenderStatus {
-  /** The Unix time in seconds of the newest scheduled backup. Left out if there is none. */
-  readonly backupAt?: number;
-}
+type DataStatus = Pick<FleetReport, "backupAt" | "unsentSince" | "lost">;
 
 /** What a node announces about remote access. */
 export interface AccessStatus {
@@ -53,15 +39,6 @@ export interface NodeFleetStatus extends DataStatus, AccessStatus {
   readonly holder: string | null;
 }
 
-export interface BoxReport {
-  /** See `shortId`. */
-  readonly id: string;
-  readonly name: string;
-  readonly isVoter: boolean;
-  /** The release of the box's agent, or null if the box is unreachable. */
-  readonly agent: string | null;
-}
-
 export interface SiteHealth extends Pick<FleetReport, "boxes"> {
   /** The problems in this node's status, without those about changes. `buildReport` gets those afresh. */
   readonly problems: readonly Problem[];
@@ -77,87 +54,10 @@ export interface SiteHealth extends Pick<FleetReport, "boxes"> {
   readonly statuses: ReadonlyMap<string, NodeFleetStatus | null>;
 }
 
-/** The state of the software that the documents ask for, across the site. */
-export interface SoftwareReport {
-  /** The installed version of each piece of software, by name: for example `0.4`, or `0.3, 0.4` while the boxes have different versions. */
-  readonly software: Readonly<Record<string, string>>;
-  /**
-   * By the name of each reachable box that has been patched: when the last patch rollout that it has passed began, in Unix seconds by head
-   * office's clock. The box has the security updates that were published until then. Left out if there is no such box.
-   */
-  readonly patchedAt?: Readonly<Record<string, number>>;
-}
-
-export interface FleetReport extends DataStatus, SoftwareReport {
-  readonly site: string;
-  /** Unix time in seconds, by the site's clock. */
-  readonly at: number;
-  /**
-   * If several states apply, the first one in this list is reported. `refused` therefore implies that the site has finished applying the
-   * documents that it did accept. `waiting` means that a software update is pending or stuck. For `incomplete`, see `isGap`.
-   */
-  readonly state: "failed" | "applying" | "waiting" | "refused" | "incomplete" | "applied";
-  /** The worst severity among `problems`, as a word. */
-  readonly health: Health;
-  /** Worst first. */
-  readonly problems: readonly ReportedProblem[];
-  /** A hash of the fleet document and the site document. It is equal on all sites that have the same documents. */
-  readonly etag: string;
-  /** The versions of the documents that the site has accepted. */
-  readonly seen: { readonly fleet: number | null; readonly site: number | null };
-  /** The ids of the operator keys that the site trusts. */
-  readonly trusts: readonly string[];
-  /** The Unix time in milliseconds of the newest list of revoked grants that all running boxes have, or 0. */
-  readonly revokedMs: number;
-  /** The `shortId` of the site's cluster. It changes when the site is recovered or rebuilt. */
-  readonly cluster: string;
-  /** The id of the cluster key, which does not reveal the key. */
-  readonly clusterKey: string;
-  readonly nodes: number;
-  readonly boxes: readonly BoxReport[];
-  readonly voters: number;
-  readonly tolerates: number;
-  readonly agent: string;
-  /** The number of failed changes and unhealthy apps, for monitoring tools that handle only numbers. */
-  readonly failed: number;
-}
-
-/** Verifies and parses a site's report. Returns null if the report is invalid or is not signed with `key`. */
-export function openReport(bytes: Buffer, key: KeyObject): FleetReport | null {
-  const unusable = (fault: string): TrivetError => new TrivetError("command-failed", fault);
-  return unlessInvalid(() => parseReport(openJson("report", bytes, [key], unusable).content));
-}
-
-/** Returns null if `found` is not a valid report. A site can sign anything, so a signed report must still be validated. */
-export function parseReport(found: JsonObject): FleetReport | null {
-  const { seen, problems: reported, trusts, software, patchedAt = {}, boxes, ...rest } = found;
-  const problems = parseProblems(reported);
-  const isValid = typeof rest["state"] === "string" && [rest, seen, software, patchedAt].every(isFlat);
-  if (!isValid || problems === null) return null;
-  return {
-    ...(found as unknown as FleetReport),
-    health: healthOf(problems),
-    problems,
-    trusts: keepStrings(trusts),
-    boxes: Array.isArray(boxes) && boxes.every(isFlat) ? (boxes as unknown as BoxReport[]) : [],
-  };
-}
-
-function keepStrings(found: unknown): readonly string[] {
-  return Array.isArray(found) ? found.filter((each) => typeof each === "string") : [];
-}
-
 /** Returns null for a status that this release does not understand. */
 function parseNodeStatus(found: unknown): NodeFleetStatus | null {
   if (!isJsonObject(found)) return null;
   return { ...(found as unknown as NodeFleetStatus), problems: PROBLEM_LIST.read(found["problems"]) };
-}
-
-/** True if all values are scalars. A value such as `{"toString": 0}` throws when printed, which would crash the operator's site list. */
-function isFlat(found: unknown): found is JsonObject {
-  return (
-    isJsonObject(found) && Object.values(found).every((value) => typeof value !== "object" || value === null)
-  );
 }
 
 /** Abbreviates the id of a node or a cluster. */
@@ -301,7 +201,7 @@ function listBoxes({ status, peers, names }: SiteView, up: SiteHealth["statuses"
     const { name, version = "unknown" } =
       id === status.node.id ? { ...status.node, version: status.version } : (peers.get(id)?.presence ?? {});
     return {
-      id: shortId(id),
+      id,
       name: name || recorded.get(id) || member?.name || shortId(id),
       isVoter: member !== undefined && member.role !== "learner",
       agent: (member?.reachable ?? up.has(id)) ? version : null,

@@ -6,8 +6,9 @@ import type { Service, ServiceRoute } from "../../../core/status/service.ts";
 import type { Scope } from "../../../platform/async/scope.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_OBJECTS } from "./fleet-objects.ts";
-import type { FleetReport, NodeFleetStatus, SiteView } from "./fleet-report.ts";
+import type { NodeFleetStatus, SiteView } from "./fleet-report.ts";
 import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
+import type { FleetReport } from "./report-format.ts";
 
 /** The site's report, and whether any of its nodes is connected to the broker. */
 export type FleetStatus = FleetReport & { readonly isLinked: boolean };

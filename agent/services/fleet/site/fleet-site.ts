@@ -41,13 +41,12 @@ import { ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
 import {
   assessSiteHealth,
   buildReport,
-  type FleetReport,
   findFleetProblems,
   type NodeFleetStatus,
   type SiteHealth,
   type SiteView,
-  type SoftwareReport,
 } from "./fleet-report.ts";
+import type { FleetReport, SoftwareReport } from "./report-format.ts";
 import { findNextBroker, IDLE_MS, type LinkOptions, SiteLink } from "./site-link.ts";
 import { type TunnelOptions, TunnelServer } from "./tunnel-server.ts";
 

@@ -1,6 +1,7 @@
+import * as v from "valibot";
+import { object } from "../../../core/config/schema.ts";
 import { summarize } from "../../../core/status/node-problems.ts";
 import { kindOf, type Problem, recognize, worstFirst, worstSeverity } from "../../../core/status/problems.ts";
-import { isJsonObject } from "../../../platform/encoding/codec.ts";
 
 /** A problem in a site's report. It has no remedy. That keeps the report small, and keeps a site from choosing the commands that an operator runs. */
 export type ReportedProblem = Omit<Problem, "remedy">;
@@ -19,24 +20,22 @@ export function reportProblems(problems: readonly Problem[]): readonly ReportedP
   );
 }
 
-/** Reads the problems in a report, which a site can fill with anything. Returns null if one is malformed. */
-export function parseProblems(found: unknown): readonly ReportedProblem[] | null {
-  if (!Array.isArray(found)) return null;
-  const problems = found.map(parseProblem);
-  return problems.every((problem) => problem !== null) ? limit(problems) : null;
-}
+const PROBLEM = v.pipe(
+  object({
+    id: v.string(),
+    severity: v.string(),
+    subject: v.string(),
+    text: v.string(),
+    digest: v.exactOptional(v.string()),
+  }),
+  v.transform((found): ReportedProblem => ({ ...found, ...recognize(found) })),
+);
 
-function parseProblem(found: unknown): ReportedProblem | null {
-  if (!isJsonObject(found)) return null;
-  const { subject, text, digest } = found;
-  if (typeof subject !== "string" || typeof text !== "string") return null;
-  return {
-    ...recognize(found),
-    subject,
-    text,
-    ...(typeof digest === "string" && { digest }),
-  };
-}
+/** The problems in a report. */
+export const PROBLEMS = v.pipe(
+  v.array(PROBLEM),
+  v.transform((problems) => limit(problems)),
+);
 
 /** Keeps the first problem of each kind, then the second, and so on. Many problems of one kind therefore cannot hide another kind. */
 function limit(problems: readonly ReportedProblem[]): readonly ReportedProblem[] {

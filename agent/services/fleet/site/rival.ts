@@ -1,6 +1,7 @@
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import type { Clock } from "../../../platform/clock.ts";
-import { type BoxReport, type FleetReport, shortId } from "./fleet-report.ts";
+import { shortId } from "./fleet-report.ts";
+import type { BoxReport, FleetReport } from "./report-format.ts";
 import { CONTESTED_MS } from "./uplink.ts";
 
 /** A rival that still runs takes the uplink again within `CONTESTED_MS`, so one that has stayed away for this long is gone. */
@@ -38,7 +39,7 @@ export class Rival {
   /** Forgets a rival that is gone, or all of whose boxes are now among `nodeIds`, the reachable nodes of this cluster. */
   reconcile(nodeIds: Iterable<string>): void {
     if (this.#seen === null) return;
-    const own = Array.from(nodeIds, shortId);
+    const own = [...nodeIds];
     const hasMerged = this.#seen.boxes.every(({ id }) => own.includes(id));
     if (hasMerged || this.#clock.nowMs() - this.#seen.atMs >= GONE_MS) this.#seen = null;
   }

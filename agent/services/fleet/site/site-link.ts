@@ -18,14 +18,8 @@ import {
 import { changeProblem } from "./change-problems.ts";
 import { DataSender } from "./data-sender.ts";
 import type { Enrolment } from "./enrolment.ts";
-import {
-  type AccessStatus,
-  type FleetReport,
-  hashDocument,
-  type NodeFleetStatus,
-  openReport,
-  type SiteHealth,
-} from "./fleet-report.ts";
+import { type AccessStatus, hashDocument, type NodeFleetStatus, type SiteHealth } from "./fleet-report.ts";
+import { type FleetReport, openReport } from "./report-format.ts";
 import { Rival } from "./rival.ts";
 import { type Standing, Uplink } from "./uplink.ts";
 
