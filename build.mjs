@@ -27,6 +27,7 @@ const PROGRAMS = {
   "store-worker": "agent/core/store/worker/store-worker.ts",
   hardware: "agent/core/placement/measure/hardware-program.ts",
   addons: "agent/privileged/addons/main.ts",
+  broker: "agent/head-office/gate/main.ts",
 };
 
 // Packages that carry a copy of what Node has.

@@ -7,6 +7,8 @@ export type LogFields = Readonly<Record<string, unknown>>;
 
 /** The audit message for a wrong token, password or grant. Anyone can cause it, so `AuditTrail` counts it instead of repeating it. */
 export const REJECTED_LOGIN = "Audit: login rejected.";
+/** Likewise, for a request that the caller's role does not allow. */
+export const REFUSED_REQUEST = "Audit: request refused.";
 
 /** Receives messages for the operator. A logger is always passed in and is never global. */
 export interface Logger {

@@ -175,6 +175,7 @@ function followFleet(context: Context, node: Node, updates: UpdateService, later
     clusterId,
     directory,
     membership,
+    access,
     clusterNodes: new ClusterNodes(datastore.objects),
     bus: node.network.bus,
     objects: datastore.objects,

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes this machine the server of the fleet @FLEET@: installs Mosquitto and nginx, and runs them with the files in this directory.
+# Makes this machine the server of the fleet @FLEET@: installs Mosquitto, nginx and Node.js, and runs them with the files in this directory.
 # The directory must stay where it is. Run the script again after you have moved it or edited a file.
 set -eu
 
@@ -26,17 +26,24 @@ missing=
 for program in mosquitto nginx; do
     [ -x "/usr/sbin/$program" ] || missing="$missing $program"
 done
+node=
+[ -x /usr/bin/node ] || [ -x /usr/local/bin/node ] || node=" nodejs"
 # shellcheck disable=SC2086
-if [ -n "$missing" ]; then
-    echo "Installing$missing..."
+if [ -n "$missing$node" ]; then
+    echo "Installing$missing$node..."
     # The packages would start servers of their own, with default settings.
-    systemctl --quiet mask --runtime $missing
+    for program in $missing; do systemctl --quiet mask --runtime "$program"; done
     status=0
-    { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends $missing >/dev/null; } || status=$?
-    systemctl --quiet unmask --runtime $missing
-    for program in $missing; do systemctl --quiet disable "$program" || true; done
-    [ $status = 0 ] || fail "Cannot install$missing. Fix the cause above, and run this script again."
+    { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends $missing $node >/dev/null; } || status=$?
+    for program in $missing; do
+        systemctl --quiet unmask --runtime "$program"
+        systemctl --quiet disable "$program" || true
+    done
+    [ $status = 0 ] || fail "Cannot install$missing$node. Fix the cause above, and run this script again."
 fi
+
+[ "$(PATH=/usr/local/bin:/usr/bin node -p 'parseInt(process.versions.node)')" -ge 18 ] ||
+    fail "The broker needs Node.js 18 or later. Use Debian 12, Ubuntu 24.04 or a later release."
 
 for unit in "$directory"/systemd/*; do
     sed "s|@DIRECTORY@|$directory|g" "$unit" >"/etc/systemd/system/${unit##*/}"
@@ -47,7 +54,7 @@ for service in $services; do
     systemctl --quiet restart "$service" || true
 done
 
-# nginx does not tell systemd when it listens. If it cannot, it gives up after 2.5 seconds.
+# Neither server tells systemd when it listens. If nginx cannot, it gives up after 2.5 seconds.
 sleep 4
 for service in $services; do
     systemctl --quiet is-active "$service" && [ "$(systemctl show --property=NRestarts --value "$service")" = 0 ] && continue

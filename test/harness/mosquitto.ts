@@ -13,6 +13,8 @@ import { DEADLINE_MS, until } from "./until.ts";
 const run = promisify(execFile);
 const CONFIGS = { site: "configs/mosquitto", fleet: "configs/server/mosquitto" };
 const START_MS = DEADLINE_MS;
+/** What `configs/server/mosquitto.conf` says to add for a broker of your own. */
+const OWN_LISTENER = "\ncertfile tls.crt\nkeyfile tls.key\nset_tcp_nodelay true";
 const PERSISTENCE = `persistence true
 persistence_location DIR/
 autosave_on_changes true
@@ -60,7 +62,7 @@ export class Mosquitto {
       ),
     );
     const here = (conf ?? "")
-      .replace(/^listener .*$/m, `listener ${port} ${address}`)
+      .replace(/^listener .*$/m, `listener ${port} ${address}${config === "fleet" ? OWN_LISTENER : ""}`)
       .replace("/var/lib/mosquitto/", `${directory}/`)
       .replaceAll("/etc/mosquitto/", `${directory}/`)
       // Started by root, Mosquitto would change its user, and then outlive this process (prctl(2), PR_SET_PDEATHSIG).

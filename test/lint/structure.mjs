@@ -55,7 +55,14 @@ const FOLDERS = {
     packages: ["lru-cache"],
   },
   "core/security/keys": {
-    folders: ["core/store/data/objects.ts", "core/datastore", "core/replica", "core/bus", "platform"],
+    folders: [
+      "core/store/data/objects.ts",
+      "core/security/access-tokens.ts",
+      "core/datastore",
+      "core/replica",
+      "core/bus",
+      "platform",
+    ],
     packages: ["node:crypto"],
   },
   "core/security": { folders: ["core/datastore", "core/replica", "platform"], packages: ["node:crypto"] },
@@ -217,14 +224,15 @@ const FOLDERS = {
   cli: { layers: [".", "sql", "verify", "commands", "dev", "doctor"], folders: ["*"], packages: ["*"] },
   "head-office": {
     layers: [
+      "gate",
       "fleet/directory",
       "fleet/broker",
       "fleet/rollout",
       "fleet",
-      "remote",
-      "card",
       "database",
       "collector",
+      "remote",
+      "card",
       "commands",
     ],
     folders: ["*"],

@@ -32,6 +32,8 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
   "cluster/life/life": { KILLS: 50, KILLS_OF_ALL: 20 },
   "cluster/network/join": { KILLS: 10 },
   "cluster/network/mqtt-proxy": { ROUNDS: 5 },
+  "cluster/fleet/hostile-logins": { ATTACK_MS: 40_000 },
+  "cluster/office/hostile-site": { ATTACK_MS: 120_000, ROWS: 70_000 },
   "cluster/office/model": { SEEDS: 5, STEPS: 150 },
   "integration/office/odd-sites": { RUNS: 5_000 },
   "cluster/life/old-cpu": { EMULATED: 1 },

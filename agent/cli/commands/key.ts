@@ -7,7 +7,7 @@ import { SETTINGS } from "../../core/config/settings.ts";
 import { Authority } from "../../core/tls/authority.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { idOfKey } from "../../services/fleet/signature.ts";
 import { CLUSTER_KEY_BYTES, readClusterKey, storedClusterName } from "../agent-settings.ts";
 import { callAgent } from "../api-client.ts";
@@ -18,6 +18,7 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
+  printNote,
   printResult,
   refuseFlags,
   UsageError,
@@ -187,6 +188,15 @@ export async function writeSigningKey(path: string): Promise<KeyObject> {
   return privateKey;
 }
 
+/** Puts a new client certificate into the audit trail. It only warns if that fails, because an admin needs a certificate most when the agent is down. */
+export async function recordCertificate(args: ParsedArguments, name: string, role: string): Promise<void> {
+  try {
+    await callAgent(apisForAdmin(args), `/cluster/certificates?${new URLSearchParams({ name, role })}`);
+  } catch (error) {
+    printNote(`Warning: The audit trail has no record of this certificate. ${messageOf(error)}`);
+  }
+}
+
 /** Returns the expiry of a certificate issued now, according to `DAYS_FLAG`, in Unix milliseconds. */
 export function readExpiryMs(args: ParsedArguments): number {
   return systemClock.wallMs() + DAYS_FLAG.readMs(args);
@@ -213,6 +223,7 @@ async function createClientKey(args: ParsedArguments, name: string): Promise<voi
   const valid = { fromMs: 0, untilMs: readExpiryMs(args) };
   const pem =
     authority.issueToClient(publicKey, name, valid) + privateKey.export({ type: "pkcs8", format: "pem" });
+  if (!args.has("key")) await recordCertificate(args, name, "etcd");
   printResult(args, { pem }, pem.trimEnd());
 }
 

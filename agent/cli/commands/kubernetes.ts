@@ -27,7 +27,7 @@ import { callHost } from "../../services/kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../services/kubernetes/installation.ts";
 import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
-import { DAYS_FLAG, readExpiryMs } from "./key.ts";
+import { DAYS_FLAG, readExpiryMs, recordCertificate } from "./key.ts";
 
 export const kubectlCommand: Command = {
   name: "kubectl",
@@ -109,6 +109,7 @@ export const kubeconfigCommand: Command = {
         ? []
         : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
     const servers = new Map(server === undefined ? [...site, ...apiServerUrls(spec)] : [["trivet", server]]);
+    await recordCertificate(args, user, role);
     process.stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
   },
 };

@@ -149,11 +149,11 @@ const leave: Command = {
 
 const IF_STOLEN = [
   "Its disk still holds all data written so far and every secret it used.",
-  "In a fleet, that includes the site's key and broker password. To replace them, run `trivet site rekey SITE --stolen BOX` in the fleet's directory.",
+  "In a fleet, that includes the site's key and broker password. To replace them, run `trivet site rekey SITE --stolen BOX --since TIME` in the fleet's directory.",
 ].join("\n");
 
 const IF_KEPT =
-  "Its card still has the cluster key, so destroy the card.\nIf you cannot find the box, treat it as stolen: run `trivet key rotate`, or in a fleet, `trivet site rekey SITE --stolen BOX`.";
+  "Its card still has the cluster key, so destroy the card.\nIf you cannot find the box, treat it as stolen: run `trivet key rotate`, or in a fleet, `trivet site rekey SITE --stolen BOX --since TIME`.";
 
 const remove: Command = {
   name: "remove",

@@ -17,7 +17,7 @@ import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 
 /** A join token has no name of its own. This many digits of its id serve as one. */
 const NAME_DIGITS = 8;
-const COLUMNS = ["NAME", "ROLE", "EXPIRES"];
+const COLUMNS = ["NAME", "ROLE", "EXPIRES", "MAKER"];
 
 const JOIN_TTL = durationFlag({ name: "ttl", doc: "", default: "1h", maxMs: 30 * UNIT_MS.d });
 const ACCESS_TTL = durationFlag({ name: "ttl", doc: "", default: "90d", maxMs: 3_650 * UNIT_MS.d });
@@ -27,6 +27,7 @@ interface JoinToken {
   readonly uses: number;
   readonly usedBy: readonly string[];
   readonly expiresMs: number | null;
+  readonly maker?: string;
 }
 
 interface AccessToken {
@@ -35,6 +36,7 @@ interface AccessToken {
   readonly topics?: readonly string[];
   readonly expiresMs?: number;
   readonly share?: number;
+  readonly maker?: string;
 }
 
 interface Tokens {
@@ -171,13 +173,20 @@ function formatRows({ access, join }: Tokens): readonly (readonly string[])[] {
   return [...access.map(formatAccessToken), ...join.map(formatJoinToken)];
 }
 
-function formatAccessToken({ name, role, topics, expiresMs, share }: AccessToken): readonly string[] {
+function formatAccessToken({
+  name,
+  role,
+  topics,
+  expiresMs,
+  share,
+  maker = "-",
+}: AccessToken): readonly string[] {
   const rights = [role, topics && `only on ${topics.join(", ")}`, share && `share ${share} %`];
   const expiry = expiresMs === undefined ? "never" : new Date(expiresMs).toISOString();
-  return [name, rights.filter(Boolean).join(", "), expiry];
+  return [name, rights.filter(Boolean).join(", "), expiry, maker];
 }
 
-function formatJoinToken({ id, uses, usedBy, expiresMs }: JoinToken): readonly string[] {
+function formatJoinToken({ id, uses, usedBy, expiresMs, maker = "-" }: JoinToken): readonly string[] {
   const expiry = expiresMs === null ? "-" : new Date(expiresMs).toISOString();
-  return [id.slice(0, NAME_DIGITS), `join, used ${usedBy.length} of ${uses}`, expiry];
+  return [id.slice(0, NAME_DIGITS), `join, used ${usedBy.length} of ${uses}`, expiry, maker];
 }

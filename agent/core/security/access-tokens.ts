@@ -18,6 +18,16 @@ const LISTED_MAX = 2 * TOKENS_MAX;
 /** While a token is due to expire, the time is checked at least this often, because the clock may be set. */
 const EXPIRY_CHECK_MS = 60_000;
 
+/** Who has made a token. */
+export interface Maker {
+  /** The name in the audit trail, such as `grant:ana` or `token:deploy`. */
+  readonly who: string;
+  /** The id of the grant with which the token was made, directly or through other tokens. The token ends if that grant is revoked. */
+  readonly grant?: string | undefined;
+}
+
+export const MAKER = object<Maker>({ who: text, grant: optional(text) });
+
 /** The stored form of a token. It does not contain the secret. */
 export interface RecordedAccess {
   readonly name: string;
@@ -30,11 +40,17 @@ export interface RecordedAccess {
   readonly expiresMs?: number | undefined;
   /** The percentage of each MQTT limit that the token's clients may use together. The default is `DEFAULT_SHARE`. */
   readonly share?: number | undefined;
+  /** Absent if the site has made the token itself, or a document defines it. */
+  readonly maker?: Maker | undefined;
+}
+
+export interface StoredAccess extends RecordedAccess {
+  readonly revision: number;
 }
 
 export const DEFAULT_SHARE = 25;
 
-export interface NewAccess extends Pick<RecordedAccess, "name" | "role" | "topics" | "share"> {
+export interface NewAccess extends Pick<RecordedAccess, "name" | "role" | "topics" | "share" | "maker"> {
   readonly ttlMs?: number | undefined;
   /** If present, this is stored instead of the hash of a new token. It needs `topics`. */
   readonly passwordHash?: string | undefined;
@@ -48,6 +64,7 @@ const ACCESS_BODY = json(
     topics: optional(list(text)),
     expiresMs: optional(uint),
     share: optional(uint),
+    maker: optional(MAKER),
   }),
 );
 
@@ -63,7 +80,8 @@ interface AccessTokensOptions extends Pick<Context, "scope" | "logger"> {
 /** The cluster's access tokens. They are mirrored in memory, so authorizing a request needs no other node. */
 export class AccessTokens {
   readonly #options: AccessTokensOptions;
-  readonly #mirror: ObjectMirror<RecordedAccess>;
+  readonly #mirror: ObjectMirror<StoredAccess>;
+  #revokedGrants: ReadonlySet<string> = new Set();
   /** The tokens that the fleet's documents define, by name. Null until this node knows the documents, or that it has none. */
   #defined: ReadonlyMap<string, RecordedAccess> | null = null;
   readonly #listeners: (() => void)[] = [];
@@ -81,6 +99,12 @@ export class AccessTokens {
     return [...(this.#mirror.all?.keys() ?? [])];
   }
 
+  /** The highest revision of a stored token, or 0. Null until this node has loaded the tokens. */
+  get revision(): number | null {
+    const { all } = this.#mirror;
+    return all && Math.max(0, ...Array.from(all.values(), ({ revision }) => revision));
+  }
+
   /** The tokens that the fleet's documents define. */
   get defined(): readonly RecordedAccess[] {
     return [...(this.#defined?.values() ?? [])];
@@ -92,15 +116,22 @@ export class AccessTokens {
     this.#notify();
   }
 
-  /** Returns the token's role in the HTTP API, or null if it has none. Throws like `find`. */
-  findRole(token: string): TokenRole | null {
-    const record = findIn(this.#mirror.all, token, this.#wallMs);
-    return record && !record.topics ? record.role : null;
+  /** From now on, treats the tokens that were made with these grants as invalid. */
+  revokeGrants(ids: ReadonlySet<string>): void {
+    this.#revokedGrants = ids;
+    this.#notify();
+  }
+
+  /** Returns the token's record if it is valid for the HTTP API, and otherwise null. Throws like `find`. */
+  findForApi(token: string): RecordedAccess | null {
+    const record = findIn(this.#mirror.all, token);
+    return record && !record.topics && this.#isValid(record) ? record : null;
   }
 
   /** Returns the token's record, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
   find(token: string): RecordedAccess | null {
-    return findIn(this.#mirror.all, token, this.#wallMs) ?? findIn(this.#defined, token, this.#wallMs);
+    const record = findIn(this.#mirror.all, token) ?? findIn(this.#defined, token);
+    return record && this.#isValid(record) ? record : null;
   }
 
   /** Returns the valid tokens of that name: a stored one, one from the fleet's documents, both or none. Throws like `find`. */
@@ -108,7 +139,7 @@ export class AccessTokens {
     const sources = [this.#mirror.all, this.#defined];
     const found = sources.flatMap((known) => known?.get(name) ?? []);
     if (found.length === 0 && sources.includes(null)) throw notLoaded();
-    return found.filter(({ expiresMs = Infinity }) => expiresMs > this.#wallMs);
+    return found.filter((record) => this.#isValid(record));
   }
 
   /** True if this node has loaded the tokens, and none has that name. An expired token still exists. */
@@ -116,7 +147,7 @@ export class AccessTokens {
     return [this.#mirror.all, this.#defined].every((known) => known?.has(name) === false);
   }
 
-  /** Calls `listener` whenever the result of `find` or `findRole` may have changed. Spurious calls are possible. */
+  /** Calls `listener` whenever the result of `find` or `findForApi` may have changed. Spurious calls are possible. */
   onChanged(listener: () => void): void {
     this.#listeners.push(listener);
   }
@@ -129,7 +160,7 @@ export class AccessTokens {
     return record?.role === role && !record.topics && isSameSecret(record.hash, hashAccessToken(token));
   }
 
-  async list(): Promise<readonly RecordedAccess[]> {
+  async list(): Promise<readonly StoredAccess[]> {
     const where = { kind: KIND, namespace: NAMESPACE, limit: LISTED_MAX };
     const found = await this.#options.objects.list({ ...where, level: "weak", timeoutMs: TIMEOUT_MS });
     return found.objects.map(readAccess);
@@ -149,7 +180,7 @@ export class AccessTokens {
   }
 
   async #put(
-    { name, role, topics, share, ttlMs, passwordHash }: NewAccess,
+    { name, role, topics, share, ttlMs, passwordHash, maker }: NewAccess,
     revision: 0 | null,
   ): Promise<string> {
     const expiresMs = ttlMs === undefined ? undefined : Math.ceil(this.#wallMs + ttlMs);
@@ -173,6 +204,7 @@ export class AccessTokens {
       topics,
       expiresMs,
       share,
+      maker,
     });
     const taken = new TrivetError(
       "name-taken",
@@ -191,6 +223,10 @@ export class AccessTokens {
         : `There is no access token named ${JSON.stringify(name)}.`,
     );
     await this.#write({ kind: "delete", key: objectKey(name), revision: "any" }, unknown);
+  }
+
+  #isValid({ expiresMs = Infinity, maker }: RecordedAccess): boolean {
+    return expiresMs > this.#wallMs && !this.#revokedGrants.has(maker?.grant ?? "");
   }
 
   get #wallMs(): number {
@@ -218,17 +254,12 @@ export class AccessTokens {
 }
 
 /** `known` is null while the tokens are not loaded. */
-function findIn(
-  known: ReadonlyMap<string, RecordedAccess> | null,
-  token: string,
-  wallMs: number,
-): RecordedAccess | null {
+function findIn(known: ReadonlyMap<string, RecordedAccess> | null, token: string): RecordedAccess | null {
   const name = parseTokenName(token);
   if (name === undefined) return null;
   if (known === null) throw notLoaded();
   const record = known.get(name);
-  if (record === undefined || (record.expiresMs ?? Infinity) <= wallMs) return null;
-  return isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
+  return record && isSameSecret(record.hash, hashAccessToken(token)) ? record : null;
 }
 
 function notLoaded(): TrivetError {
@@ -243,8 +274,8 @@ function objectKey(name: string): Parameters<ObjectsService["get"]>[0] {
 }
 
 /** Decodes a stored token. An unreadable record gets an empty hash, so it matches no token but can still be listed and revoked. */
-function readAccess({ name, body }: StoredObject): RecordedAccess {
-  return { name, ...(ACCESS_BODY.tryDecode(body) ?? { role: "reader", hash: "" }) };
+function readAccess({ name, revision, body }: StoredObject): StoredAccess {
+  return { name, revision, ...(ACCESS_BODY.tryDecode(body) ?? { role: "reader", hash: "" }) };
 }
 
 /**

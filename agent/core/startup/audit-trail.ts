@@ -2,7 +2,13 @@ import type { Scope, Task } from "../../platform/async/scope.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import { RateLimiter } from "../../platform/limits/rate-limiter.ts";
-import { type LogFields, type Logger, type LogLevel, REJECTED_LOGIN } from "../../platform/logger.ts";
+import {
+  type LogFields,
+  type Logger,
+  type LogLevel,
+  REFUSED_REQUEST,
+  REJECTED_LOGIN,
+} from "../../platform/logger.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { StreamService } from "../datastore/stream-service.ts";
 import { AUDIT_TOPIC } from "../store/data/stream.ts";
@@ -24,8 +30,14 @@ export class AuditTrail implements Logger {
   readonly #limiter: RateLimiter;
   readonly #waiting: Buffer[] = [];
   #dropped = 0;
-  /** The rejected logins that are not reported yet: their number, and the fields of the last one. */
-  #rejected: (LogFields & { readonly count: number }) | null = null;
+  /**
+   * The rejections that are not reported yet: their number, and the fields of the last one. They are kept apart by message and by verified
+   * caller, so that nobody's attempts hide another's.
+   */
+  readonly #rejected = new Map<
+    string,
+    { readonly message: string; readonly fields: LogFields; readonly count: number }
+  >();
   #task: Task | null = null;
 
   constructor(logger: Logger, clock: Clock, node: string) {
@@ -37,9 +49,10 @@ export class AuditTrail implements Logger {
 
   log(level: LogLevel, message: string, fields: LogFields = {}): void {
     if (level !== "audit") this.#logger.log(level, message, fields);
-    else if (message !== REJECTED_LOGIN) this.#record(message, fields);
+    else if (message !== REJECTED_LOGIN && message !== REFUSED_REQUEST) this.#record(message, fields);
     else {
-      this.#rejected = { ...fields, count: (this.#rejected?.count ?? 0) + 1 };
+      const key = `${message} ${fields["who"]}`;
+      this.#rejected.set(key, { message, fields, count: (this.#rejected.get(key)?.count ?? 0) + 1 });
       this.#reportRejected();
     }
   }
@@ -53,9 +66,11 @@ export class AuditTrail implements Logger {
   }
 
   #reportRejected(): void {
-    if (this.#rejected === null || !this.#limiter.allows("")) return;
-    this.#record(REJECTED_LOGIN, this.#rejected);
-    this.#rejected = null;
+    for (const [key, { message, fields, count }] of this.#rejected) {
+      if (!this.#limiter.allows(key)) continue;
+      this.#record(message, { ...fields, count });
+      this.#rejected.delete(key);
+    }
   }
 
   #record(message: string, fields: LogFields): void {

@@ -45,14 +45,15 @@ export function SitePage({ site }: { readonly site: string }): preact.JSX.Elemen
   );
 }
 
-function boxesOf({ report }: SiteView): Pairs {
+function boxesOf({ report, joinedMs }: SiteView): Pairs {
+  const joinOf = (id: string): string => (joinedMs[id] ? `, joined ${formatAge(joinedMs[id])}` : "");
   const patchesOf = (name: string): string => {
     const unixS = report?.patchedAt?.[name];
     return typeof unixS === "number" ? `, patched ${formatAge(1_000 * unixS)}` : "";
   };
-  return (report?.boxes ?? []).map(({ name, isVoter, agent }) => [
-    `${name}`,
-    `${isVoter ? "voter" : "no vote"}, ${agent === null ? "unreachable" : `agent ${agent}`}${patchesOf(name)}`,
+  return (report?.boxes ?? []).map(({ id, name, isVoter, agent }) => [
+    name,
+    `${isVoter ? "voter" : "no vote"}, ${agent === null ? "unreachable" : `agent ${agent}`}${patchesOf(name)}${joinOf(id)}`,
     agent === null ? "bad" : "",
   ]);
 }

@@ -1,5 +1,5 @@
 import { isDeepStrictEqual } from "node:util";
-import { type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
@@ -15,16 +15,25 @@ import { type Fleet, knownFleet, readFleet } from "../fleet/directory/fleet-file
 import { COLLECTOR_KEY } from "../fleet/directory/secrets.ts";
 import { Collector } from "./collector.ts";
 import { databaseSink, linesSink } from "./sink.ts";
+import { SiteShare } from "./site-share.ts";
 import { DEFAULT_ADDRESS, serveWeb } from "./web-server.ts";
 
 const RECONNECT_MS = 2_000;
 /** How often to check whether sites have been enrolled or rekeyed. */
 const RELOAD_MS = 5_000;
+const [MIB, QUOTA_MIB] = [1024 * 1024, 500];
+
+export const QUOTA_FLAG: FlagSpec = {
+  name: "site-quota",
+  placeholder: "MIB",
+  doc: `how many MiB one site may add to the database in a day (default ${QUOTA_MIB})`,
+};
 
 /** Runs `trivet fleet collect` until it is killed. It reconnects if the broker fails, or if `fleet.json` changes. */
 export async function collect(args: ParsedArguments): Promise<void> {
   const [key, isOwn] = [COLLECTOR_KEY.read(args), parsePart(args.text("part") ?? "1/1")];
   const { fleet: name } = knownFleet();
+  const bytesPerDay = MIB * parseQuota(args.text(QUOTA_FLAG.name) ?? `${QUOTA_MIB}`);
   const into = args.text("into") ?? (process.env["TRIVET_FLEET_INTO"] || DEFAULT_FILE);
   const database = into === "-" ? null : await openDatabase(into);
   const store = database && new OfficeStore(database, name, clock);
@@ -32,6 +41,7 @@ export async function collect(args: ParsedArguments): Promise<void> {
   const write = (line: string): void => void process.stderr.write(`${line}\n`);
   const logger = createLineLogger({ level: () => "info", journal: false, wallMs: clock.wallMs, write });
   let collector: Collector | null = null;
+  const shares = new Map<string, SiteShare>();
   // Stop at once if this is the wrong database. One that is only down is waited for.
   await sink.writeBatches([]).catch((error: unknown) => {
     if (!isTrivetError(error, "database-unavailable")) throw error;
@@ -46,8 +56,14 @@ export async function collect(args: ParsedArguments): Promise<void> {
       const scope = new Scope(clock, (reason) =>
         logger.log("error", "The collector has failed.", { reason }),
       );
+      const shareOf = (site: string, siteKey: string): SiteShare => {
+        const share =
+          shares.get(site + siteKey) ?? new SiteShare(clock, { sites: sites.length, bytesPerDay });
+        shares.set(site + siteKey, share);
+        return share;
+      };
       try {
-        collector = new Collector({ broker, sites, key, sink, scope, clock, logger });
+        collector = new Collector({ broker, sites, key, sink, shareOf, scope, clock, logger });
         const changed = whenChanged(scope, broker.fleet);
         await collector.start();
         logger.log("info", "Collecting.", {
@@ -85,6 +101,13 @@ function parsePart(text: string): (percentile: number) => boolean {
   if (nth < 1 || nth > count)
     throw new UsageError(`--part: found ${JSON.stringify(text)}, but it must be like 2/4`);
   return (percentile) => Math.floor((percentile * count) / 100) === nth - 1;
+}
+
+function parseQuota(text: string): number {
+  if (/^[1-9]\d{0,8}$/.test(text)) return Number(text);
+  throw new UsageError(
+    `--${QUOTA_FLAG.name}: found ${JSON.stringify(text)}, but it must be a whole number of MiB`,
+  );
 }
 
 async function openDatabase(into: string): Promise<Database> {

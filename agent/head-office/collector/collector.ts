@@ -15,16 +15,18 @@ import {
   type Receipt,
   sealReceipt,
 } from "../../services/fleet/private-message.ts";
-import { parseTrustedKey } from "../../services/fleet/signature.ts";
+import { idOfKey, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { type FleetReport, openReport } from "../../services/fleet/site/report-format.ts";
 import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { REFRESH_MS } from "../database/read-views.ts";
+import type { SiteKeys } from "../database/replace-key.ts";
 import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { FLEET_FILE, keyIdsOf } from "../fleet/directory/fleet-file.ts";
 import { Resender } from "../fleet/rollout/resender.ts";
 import { type SiteStatus, summarizeSite } from "../fleet/show-sites.ts";
 import type { Sink } from "./sink.ts";
+import type { SiteShare } from "./site-share.ts";
 
 /** The maximum total size of the packets queued for the database. Further packets are dropped, and their sites resend them. */
 const QUEUED_BYTES_MAX = 64 * 1024 * 1024;
@@ -36,6 +38,8 @@ const RETRY_MS = 1_000;
 const CHECK_MS = 5_000;
 /** The collector calls this many sites for a batch at a time, once every `RETRY_MS`. */
 const CALLS_AT_ONCE = 250;
+/** What a site is charged for each message about its state, which makes the collector verify a report and write a row. */
+const REPORT_MS = 5;
 
 export interface CollectorOptions extends Pick<Context, "scope" | "clock" | "logger"> {
   readonly broker: FleetBroker;
@@ -43,10 +47,17 @@ export interface CollectorOptions extends Pick<Context, "scope" | "clock" | "log
   readonly sites: readonly string[];
   readonly key: KeyObject;
   readonly sink: Sink;
+  /** Returns the share of the site that has this public key. It outlasts the connection. */
+  readonly shareOf: (site: string, key: string) => SiteShare;
 }
 
 interface Site {
   readonly name: string;
+  readonly share: SiteShare;
+  /** See `SiteShare.exceeded`. It stays set until the site has stored a batch within its share. */
+  exceeded: string | null;
+  /** True while a transaction has one of the site's batches. */
+  isStoring: boolean;
   isOnline: boolean;
   /** The newest message on the site's `status` topic. It is verified when the site's row is written. */
   signedReport: Buffer | null;
@@ -56,6 +67,7 @@ interface Site {
   /** Parsed on first use, because parsing thousands of keys would delay the start. */
   key?: KeyObject;
   rawKey?: Uint8Array;
+  keys?: SiteKeys;
 }
 
 interface Received {
@@ -67,6 +79,8 @@ interface Received {
 /**
  * Receives the sites' data and reports over one broker connection, and stores them. The collector can safely be killed at any time: it
  * sends a receipt only after a batch is committed, and a site resends the batch until it gets that receipt.
+ *
+ * No site can hold up the others. A transaction lasts for one slice of time (see `Job`), and each site has only its `SiteShare`.
  */
 export class Collector {
   readonly #options: CollectorOptions;
@@ -76,6 +90,8 @@ export class Collector {
   #queuedBytes = 0;
   /** The sites whose rows are out of date. */
   readonly #changed = new Set<Site>();
+  /** The sites whose rows are out of date, but which are set aside. */
+  readonly #deferred = new Set<Site>();
   readonly #statuses = new Map<Site, SiteStatus>();
   /** The sites that are still to be called for a batch. */
   readonly #uncalled = new Set<string>();
@@ -90,10 +106,14 @@ export class Collector {
   readonly #counts = { messages: 0, rejected: 0 };
 
   constructor(options: CollectorOptions) {
-    const { sites, scope, clock } = options;
+    const { broker, sites, scope, clock, shareOf } = options;
     this.#options = options;
     this.#sites = new Map(
-      sites.map((name) => [name, { name, isOnline: false, signedReport: null, report: null, refusal: null }]),
+      sites.map((name) => {
+        const share = shareOf(name, broker.fleet.sites[name]?.key ?? "");
+        const unknown = { isOnline: false, signedReport: null, report: null, refusal: null };
+        return [name, { name, share, exceeded: null, isStoring: false, ...unknown }];
+      }),
     );
     this.#resender = new Resender(options.broker);
     this.#warnings = new RateLimiter(clock, { burst: 1, intervalMs: 60_000 });
@@ -108,7 +128,7 @@ export class Collector {
       const { data, status, online } = fleetTopics({ ...broker.fleet, site });
       return [data, status, online];
     });
-    await broker.follow(topics, (topic, payload) => this.#onMessage(topic, payload));
+    await broker.follow(topics, (topic, payload, { retain }) => this.#onMessage(topic, payload, retain));
     // Start writing the `site` rows only after subscribing, because every site seems offline until the retained messages arrive.
     const onPublished = (name: string): void => {
       const site = this.#sites.get(name);
@@ -118,6 +138,10 @@ export class Collector {
     await this.#resender.follow({ ...this.#options, onPublished });
     scope.every(REFRESH_MS, () => this.#refresh(), "now");
     scope.every(RETRY_MS, () => this.#storeSites(), "now");
+    const robbed = [...this.#sites.values()].filter((site) =>
+      this.#replacedKeysOf(site).some(({ theft }) => theft),
+    );
+    scope.every(CHECK_MS, () => this.#replaceKeys(robbed), "now");
     this.#callAll();
     scope.every(RETRY_MS, () => this.#callSome(), "now");
   }
@@ -186,15 +210,29 @@ export class Collector {
     );
   }
 
-  #onMessage(topic: string, payload: Buffer): void {
+  #onMessage(topic: string, payload: Buffer, isRetained: boolean): void {
     const [name = "", kind] = topic.split("/").slice(-2);
     const site = this.#sites.get(name);
     if (site === undefined) return;
-    if (kind === "data") this.#enqueue(site, payload);
-    else if (kind === "online") site.isOnline = payload.toString() === "online";
+    if (kind === "data") {
+      // No real site retains a batch. It would come back each time the collector starts.
+      if (!isRetained) this.#enqueue(site, payload);
+      return;
+    }
+    if (kind === "online") site.isOnline = payload.toString() === "online";
     // Copy the payload, because it is a view that would keep a whole chunk from the socket in memory.
     else site.signedReport = Buffer.from(payload);
-    if (kind !== "data") this.#changed.add(site);
+    this.#onChanged(site);
+  }
+
+  #onChanged(site: Site): void {
+    if (site.share.waitMs > 0) {
+      this.#deferred.add(site);
+      return;
+    }
+    this.#deferred.delete(site);
+    this.#changed.add(site);
+    this.#charge(site, REPORT_MS, site.signedReport?.length);
   }
 
   #enqueue(site: Site, packet: Buffer): void {
@@ -202,7 +240,26 @@ export class Collector {
     if (bytes > QUEUED_BYTES_MAX) return;
     this.#queuedBytes = bytes;
     this.#queue.set(site, Buffer.from(packet));
-    this.#storing.wake();
+    if (site.share.waitMs === 0) this.#storing.wake();
+  }
+
+  /** Takes each site off the list once head office has dealt with its stolen keys. */
+  async #replaceKeys(sites: Site[]): Promise<void> {
+    for (const site of sites.splice(0))
+      await this.#options.sink.replaceKey(site.name, this.#keysOf(site)).catch((reason: unknown) => {
+        sites.push(site);
+        this.#onFailed(reason, site);
+      });
+  }
+
+  #charge(site: Site, ms: number, bytes = 0): void {
+    site.share.charge(ms, bytes);
+    const { exceeded } = site.share;
+    if (exceeded === null || exceeded === site.exceeded) return;
+    site.exceeded = exceeded;
+    this.#changed.add(site);
+    const message = `A site has used more than its share of ${exceeded}, and is set aside for a while.`;
+    this.#warn(`share ${site.name}`, message, { site: site.name });
   }
 
   #refresh(): void {
@@ -226,6 +283,7 @@ export class Collector {
     let bytes = 0;
     for (const [site, packet] of this.#queue) {
       if (bytes > BYTES_AT_ONCE || taken.size >= SITES_AT_ONCE || taken.has(site)) break;
+      if (site.isStoring || site.share.waitMs > 0) continue;
       this.#queue.delete(site);
       this.#queuedBytes -= packet.length;
       const batch = this.#open(site, packet);
@@ -236,16 +294,25 @@ export class Collector {
       await nextTurn();
     }
     await this.#writing;
-    this.#writing = this.#store([...taken.values()]);
-    return this.#queue.size > 0 ? 0 : CHECK_MS;
+    // The sites that have used the least time come first, because the slice may end before the last one's turn.
+    const all = [...taken.values()].sort((one, other) => other.site.share.leftMs - one.site.share.leftMs);
+    for (const { site } of all) site.isStoring = true;
+    this.#writing = this.#store(all).then(() => {
+      for (const { site } of all) site.isStoring = false;
+    });
+    return [...this.#queue.keys()].reduce((least, { share }) => Math.min(least, share.waitMs), CHECK_MS);
   }
 
-  /** Stores the batches and sends each site a receipt. A batch that fails is dropped, and its site resends it. Never rejects. */
-  async #store(all: readonly Received[]): Promise<void> {
-    const { broker, sink, logger } = this.#options;
+  /**
+   * Stores the batches and sends each site a receipt. A batch that fails is dropped, and its site resends it. `wastedMs` is the time that
+   * failed attempts with these batches have taken. Never rejects.
+   */
+  async #store(all: readonly Received[], wastedMs = 0): Promise<void> {
+    const { sink, clock, logger } = this.#options;
+    const startMs = clock.nowMs();
     try {
-      const { receipts, hasGoneBack } = await sink.writeBatches(
-        all.map(({ site, batch }) => ({ site: site.name, batch })),
+      const { outcomes, hasGoneBack } = await sink.writeBatches(
+        all.map(({ site, batch }) => ({ site: site.name, keys: this.#keysOf(site), batch })),
       );
       if (hasGoneBack) {
         logger.log("warn", "The database has lost messages, as after a restore. Asking all sites for them.");
@@ -253,24 +320,43 @@ export class Collector {
         this.#callAll();
       }
       if (all.length > 0) this.#onWritten();
-      for (const [nth, { site, packet, batch }] of all.entries()) {
-        const receipt = receipts[nth];
-        if (receipt === undefined) continue;
-        this.#setRefusal(site, null);
-        broker.post(
-          fleetTopics({ ...broker.fleet, site: site.name }).receipt,
-          sealReceipt(this.#channelTo(site), packet, receipt),
-        );
-        this.#report(site.name, batch, receipt);
+      // The sites share the rest of the time by what they have written.
+      const sharedMs = outcomes.reduce((rest, { ms }) => rest - ms, clock.nowMs() - startMs);
+      const allBytes = outcomes.reduce((sum, { bytes }) => sum + bytes, 1);
+      for (const [nth, received] of all.entries()) {
+        const { receipt = null, ms = 0, bytes = 0 } = outcomes[nth] ?? {};
+        this.#charge(received.site, ms + (sharedMs * bytes) / allBytes, bytes);
+        this.#answer(received, receipt);
       }
     } catch (reason) {
       // One bad batch can make the database refuse the whole transaction. Find it, so that the other sites are not blocked.
       const isRefused = isTrivetError(reason, "sql-error", "value-refused") || reason instanceof RangeError;
+      const [culprit, spentMs] = [isRefused ? all[0]?.site : undefined, wastedMs + clock.nowMs() - startMs];
       if (isRefused && all.length > 1) {
-        await this.#store(all.slice(0, all.length / 2));
-        await this.#store(all.slice(all.length / 2));
-      } else this.#onFailed(reason, isRefused ? all[0]?.site : undefined);
+        await this.#store(all.slice(0, all.length / 2), spentMs);
+        await this.#store(all.slice(all.length / 2), spentMs);
+        return;
+      }
+      if (culprit) this.#charge(culprit, spentMs);
+      this.#onFailed(reason, culprit);
     }
+  }
+
+  /** Sends the receipt. A batch without one is not done, and queues for another turn. */
+  #answer({ site, packet, batch }: Received, receipt: Receipt | null): void {
+    const { broker } = this.#options;
+    this.#setRefusal(site, null);
+    if (receipt === null) {
+      if (!this.#queue.has(site)) this.#enqueue(site, packet);
+      return;
+    }
+    if (site.exceeded !== null && site.share.exceeded === null) {
+      site.exceeded = null;
+      this.#changed.add(site);
+    }
+    const topic = fleetTopics({ ...broker.fleet, site: site.name }).receipt;
+    broker.post(topic, sealReceipt(this.#channelTo(site), packet, receipt));
+    this.#report(site.name, batch, receipt);
   }
 
   #report(site: string, { messages }: Batch, { outcome, problem }: Receipt): void {
@@ -317,7 +403,9 @@ export class Collector {
   }
 
   #open(site: Site, packet: Buffer): Batch | null {
+    const startMs = this.#options.clock.nowMs();
     const batch = openBatch(this.#channelTo(site), packet);
+    this.#charge(site, this.#options.clock.nowMs() - startMs);
     if (batch !== null) return batch;
     this.#counts.rejected += 1;
     this.#warn(
@@ -336,6 +424,7 @@ export class Collector {
 
   async #storeSites(): Promise<number> {
     const { broker, sink } = this.#options;
+    for (const site of this.#deferred) if (site.share.waitMs === 0) this.#onChanged(site);
     if (this.#changed.size === 0) return RETRY_MS;
     const keyIds = keyIdsOf(broker.fleet);
     const taken = new Map<Site, SiteStatus>();
@@ -347,7 +436,10 @@ export class Collector {
       if (site.signedReport !== null)
         site.report = openReport(site.signedReport, this.#keyOf(site)) ?? site.report;
       site.signedReport = null;
-      const { name, isOnline, refusal } = site;
+      const { name, isOnline, exceeded } = site;
+      const refusal =
+        site.refusal ??
+        (exceeded && `this site's data waits, because it has used more than its share of ${exceeded}`);
       const report = site.report && refusal ? withRefusal(site.report, refusal) : site.report;
       const status = summarizeSite(
         name,
@@ -378,6 +470,15 @@ export class Collector {
   #keyOf(site: Site): KeyObject {
     site.key ??= parseTrustedKey(this.#options.broker.fleet.sites[site.name]?.key ?? "", FLEET_FILE);
     return site.key;
+  }
+
+  #keysOf(site: Site): SiteKeys {
+    site.keys ??= { keyId: idOfKey(this.#keyOf(site)), replaced: this.#replacedKeysOf(site) };
+    return site.keys;
+  }
+
+  #replacedKeysOf({ name }: Site): SiteKeys["replaced"] {
+    return this.#options.broker.fleet.sites[name]?.replaced ?? [];
   }
 
   /** Logs at most one warning a minute about each subject. */

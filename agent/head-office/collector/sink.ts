@@ -2,6 +2,7 @@ import { fdatasyncSync, fstatSync, writeFileSync } from "node:fs";
 import { UsageError } from "../../cli/command.ts";
 import { STORED } from "../../services/fleet/private-message.ts";
 import type { OfficeStore, SiteBatch, Stored } from "../database/office-store.ts";
+import type { SiteKeys } from "../database/replace-key.ts";
 import { forgetOtherSites, writeReports } from "../database/site-reports.ts";
 import type { SiteStatus } from "../fleet/show-sites.ts";
 
@@ -11,6 +12,8 @@ const STDOUT = 1;
 export interface Sink {
   /** See `OfficeStore.store`. Without batches, it only checks the database. */
   writeBatches(batches: readonly SiteBatch[]): Promise<Stored>;
+  /** See `OfficeStore.replaceKey`. */
+  replaceKey(site: string, keys: SiteKeys): Promise<void>;
   /** `all` lists the whole fleet, if other sites are to be forgotten. */
   writeSites(sites: readonly SiteStatus[], all: readonly string[] | null): Promise<void>;
 }
@@ -18,6 +21,7 @@ export interface Sink {
 export function databaseSink(store: OfficeStore): Sink {
   return {
     writeBatches: (batches) => store.store(batches),
+    replaceKey: (site, keys) => store.replaceKey(site, keys),
     writeSites: (sites, all) =>
       store.transaction(async (transaction, now) => {
         if (all !== null) await forgetOtherSites(transaction, all);
@@ -38,13 +42,17 @@ export function linesSink(): Sink {
     );
   // After a failed write, in this run or an earlier one, the file may end in the middle of a line.
   let mayBeTorn = output.size > 0;
-  const toLines = ({ site, batch: { timeline, messages } }: SiteBatch) =>
-    messages.map(
-      (message) => `${JSON.stringify({ site, timeline, ...message, text: message.text ?? undefined })}\n`,
-    );
+  const toLines = ({ site, keys: { keyId }, batch: { timeline, messages } }: SiteBatch) =>
+    messages
+      .map(
+        (message) =>
+          `${JSON.stringify({ site, keyId, timeline, ...message, text: message.text ?? undefined })}\n`,
+      )
+      .join("");
   return {
     async writeBatches(batches) {
-      const lines = batches.flatMap(toLines).join("");
+      const texts = batches.map(toLines);
+      const lines = texts.join("");
       if (lines !== "") {
         const text = mayBeTorn ? `\n${lines}` : lines;
         mayBeTorn = true;
@@ -53,8 +61,10 @@ export function linesSink(): Sink {
         fdatasyncSync(STDOUT);
         mayBeTorn = false;
       }
-      return { receipts: batches.map(() => STORED), hasGoneBack: false };
+      const outcomes = texts.map(({ length }) => ({ receipt: STORED, ms: 0, bytes: length }));
+      return { outcomes, hasGoneBack: false };
     },
+    replaceKey: async () => undefined,
     writeSites: async () => undefined,
   };
 }

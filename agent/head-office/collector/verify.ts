@@ -1,34 +1,17 @@
-import {
-  EXIT_CODE,
-  type FlagSpec,
-  JSON_FLAG,
-  type ParsedArguments,
-  printResult,
-  UsageError,
-} from "../../cli/command.ts";
+import { EXIT_CODE, type FlagSpec, JSON_FLAG, type ParsedArguments, printResult } from "../../cli/command.ts";
 import { durationFlag } from "../../cli/duration-flag.ts";
 import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { count } from "../../platform/text/count.ts";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SiteView, TableView, Verified } from "../database/views.ts";
-import { COMMAND_HEADER, DEFAULT_ADDRESS, readToken, TOKEN_FILE } from "./web-server.ts";
+import { COLLECTOR_FLAGS, callCollector } from "./call-collector.ts";
 
 const POLL_MS = 500;
-const REQUEST_TIMEOUT_MS = 180_000;
 const TIMEOUT = durationFlag({ name: "timeout", doc: "how long to wait for the site", default: "10m" });
 
-export const VERIFY_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "collector",
-    placeholder: "URL",
-    doc: `the page of a running collector (default http://${DEFAULT_ADDRESS})`,
-  },
-  TOKEN_FILE,
-  TIMEOUT,
-  JSON_FLAG,
-];
+export const VERIFY_FLAGS: readonly FlagSpec[] = [...COLLECTOR_FLAGS, TIMEOUT, JSON_FLAG];
 
 /** Runs `trivet fleet verify`. The collector and the site do the work. Resolves with exit code 3 if the two ends still differ. */
 export async function verify(args: ParsedArguments): Promise<number> {
@@ -71,26 +54,4 @@ function describe(
       ? [`Head office has ${count(extra, "row")} that the site does not have. Nothing was deleted.`]
       : []),
   ];
-}
-
-async function callCollector(args: ParsedArguments, method: string, path: string): Promise<string> {
-  const base = args.text("collector") ?? `http://${DEFAULT_ADDRESS}`;
-  if (!/^https?:\/\//.test(base) || !URL.canParse(base))
-    throw new UsageError(`--collector must be a URL such as http://${DEFAULT_ADDRESS}`);
-  const token = readToken(args);
-  const login =
-    token === null ? {} : { authorization: `Basic ${Buffer.from(`:${token}`).toString("base64")}` };
-  const headers = { [COMMAND_HEADER]: "verify", ...login };
-  const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
-  const response = await fetch(`${base.replace(/\/$/, "")}/${path}`, { method, headers, signal }).catch(
-    (error: Error) => {
-      const message = `Cannot reach the collector at ${base}: ${messageOf(error.cause ?? error)}. Start trivet fleet collect, or name its page with --collector URL.`;
-      throw new TrivetError("command-failed", message);
-    },
-  );
-  const text = await response.text();
-  if (response.ok) return text;
-  if (response.status === 401)
-    throw new UsageError("The collector needs its token. Pass it with --token-file FILE");
-  throw new TrivetError("command-failed", text.trim().slice(0, 1_000));
 }

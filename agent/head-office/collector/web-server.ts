@@ -8,8 +8,10 @@ import { errorTraits } from "../../platform/errors.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { storable } from "../database/database.ts";
 import type { OfficeStore } from "../database/office-store.ts";
 import { readFleetView, readSiteView } from "../database/read-views.ts";
+import { readRosterAt } from "../database/roster.ts";
 import type { FleetView } from "../database/views.ts";
 import { readPublished } from "../fleet/broker/published.ts";
 import { knownFleet } from "../fleet/directory/fleet-file.ts";
@@ -117,6 +119,13 @@ async function route(
       const view = await store.read((transaction, now) => readSiteView(transaction, site, now));
       if (view === null) throw new TrivetError("not-found", `Head office knows no site ${site}.`);
       return view;
+    });
+  else if (name === "GET /api/roster")
+    await sendJson(() => {
+      const time = new Date(Number(searchParams.get("ms"))).toJSON();
+      if (time === null)
+        throw new TrivetError("bad-parameter", "ms must be a time in milliseconds since 1970.");
+      return store.read((transaction) => readRosterAt(transaction, storable(site), time));
     });
   else if (name === "POST /api/verify" && COMMAND_HEADER in headers)
     await sendJson(async () => {

@@ -1,5 +1,5 @@
 import { type CommandGroup, JSON_FLAG } from "../../cli/command.ts";
-import { collect } from "../collector/collect.ts";
+import { collect, QUOTA_FLAG } from "../collector/collect.ts";
 import { QUERY_FLAGS, query } from "../collector/query.ts";
 import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
 import { DEFAULT_ADDRESS, TOKEN_FILE } from "../collector/web-server.ts";
@@ -118,6 +118,7 @@ export const fleetCommand: CommandGroup = {
         },
         TOKEN_FILE,
         { name: "part", placeholder: "N/COUNT", doc: "serve only this part of the sites, such as 2/4" },
+        QUOTA_FLAG,
         COLLECTOR_KEY,
         ...LOGIN_FLAGS,
       ],

@@ -18,6 +18,7 @@ import { enrol, rekey } from "../fleet/enrol.ts";
 import { boxesFlag, DEFAULT_BOXES } from "../fleet/site-size.ts";
 import { CONNECT_FLAGS, connect } from "../remote/connect.ts";
 import { stolen } from "../remote/stolen.ts";
+import { THEFT_FLAGS } from "../remote/theft.ts";
 
 /** Flags for the commands that issue a site's credentials. These flags specify how the site connects to the broker. */
 const SITE_FLAGS: readonly FlagSpec[] = [
@@ -85,21 +86,11 @@ export const siteCommand: CommandGroup = {
       name: "rekey",
       summary: "replace a site's key and broker password; with --stolen, also lock out stolen boxes",
       operands: "SITE",
-      flags: [
-        {
-          name: "stolen",
-          placeholder: "BOXES",
-          isList: true,
-          doc: "the stolen boxes (comma-separated), which the site removes once it has a new card",
-        },
-        YES_FLAG,
-        GRANT_KEY,
-        ...SITE_FLAGS,
-      ],
+      flags: [...THEFT_FLAGS, YES_FLAG, GRANT_KEY, ...SITE_FLAGS],
       examples: {
         "trivet site rekey 0421":
           "writes a new secrets/0421.site, and changes the site's password in server/",
-        "trivet site rekey 0421 --stolen till-3":
+        "trivet site rekey 0421 --stolen till-3 --since 36h":
           "the site is offline until a box with a new card is plugged in",
       },
       run: exclusively((args) => (args.has("stolen") ? stolen(args) : rekey(args))),

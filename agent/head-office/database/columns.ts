@@ -16,6 +16,7 @@ export const OWN_COLUMNS = {
   _exact: "integer",
   _changed: "integer",
   _events: "text",
+  _stored_at: "time",
 } as const satisfies Record<string, ColumnType>;
 
 /** A site's column with such a name gets one more underscore. The last six are PostgreSQL's system columns. */

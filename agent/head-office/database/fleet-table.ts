@@ -21,7 +21,9 @@ import {
   toCell,
 } from "./columns.ts";
 import type { Cells, ColumnType, Transaction } from "./database.ts";
-import { followEvents, RowSet, type Source, type Span, type StoredRow } from "./row-set.ts";
+import { addHistory, readRowsAt } from "./history.ts";
+import type { Job, Pass, RowPlace } from "./job.ts";
+import { followEvents, RowSet, type RowVersion, type Source, type Span, type StoredRow } from "./row-set.ts";
 
 /** PostgreSQL allows 1,600 columns in a table, and SQLite 2,000. */
 const COLUMNS_MAX = 1_000;
@@ -29,9 +31,21 @@ const PAGE_ROWS = 2_000;
 /** The condition for the rows that the site has now. */
 const IS_CURRENT = "gone_at IS NULL AND purged_at IS NULL";
 
-/** A table at head office with the rows of all sites, for the time of one transaction. It collects changes, and writes them in bulk. */
+/** What the tables of one transaction share. */
+export interface Writing {
+  readonly transaction: Transaction;
+  readonly now: string;
+  /** Called for each row that is written for a site, also to the history. */
+  readonly onWritten: (site: string, cells: Cells) => void;
+}
+
+/**
+ * A table at head office with the rows of all sites, for the time of one transaction. It collects changes, and writes them in bulk. Every
+ * change goes through `#write`, which keeps the old version in the history. A method that takes a `Job` may be interrupted.
+ */
 export class FleetTable {
   readonly #transaction: Transaction;
+  readonly #onWritten: Writing["onWritten"];
   readonly #plainName: string;
   /** The name as SQL. */
   readonly #name: string;
@@ -42,12 +56,12 @@ export class FleetTable {
   readonly #columnNames = new Map<string, string>();
 
   private constructor(
-    transaction: Transaction,
+    { transaction, now, onWritten }: Writing,
     name: string,
     columns: ReadonlyMap<string, ColumnType | null>,
-    now: string,
   ) {
     this.#transaction = transaction;
+    this.#onWritten = onWritten;
     this.#plainName = name;
     this.#name = quoteName(name);
     this.#columns = new Map([...columns].filter(([column]) => !Object.hasOwn(OWN_COLUMNS, column)));
@@ -55,16 +69,12 @@ export class FleetTable {
   }
 
   /** Resolves with "taken" if something else has this name. A site must not be able to write to the company's other tables. */
-  static async open(
-    transaction: Transaction,
-    name: string,
-    now: string,
-  ): Promise<FleetTable | "missing" | "taken"> {
+  static async open(writing: Writing, name: string): Promise<FleetTable | "missing" | "taken"> {
     if (/^(?:trivet|pg|sqlite)_/.test(name)) return "taken";
-    const columns = await transaction.columnsOf(name);
+    const columns = await writing.transaction.columnsOf(name);
     if (columns === null) return "missing";
     const isOurs = Object.keys(OWN_COLUMNS).every((column) => columns.has(column));
-    return isOurs ? new FleetTable(transaction, name, columns, now) : "taken";
+    return isOurs ? new FleetTable(writing, name, columns) : "taken";
   }
 
   /** Creates a table with the site's `columns`, unless another collector has just done that. */
@@ -82,6 +92,17 @@ export class FleetTable {
     await transaction.query(
       `CREATE TABLE IF NOT EXISTS ${quoteName(name)} (${definitions}, PRIMARY KEY (site, _key, _born))`,
     );
+    await transaction.query(`INSERT INTO trivet_table VALUES (${quoteText(name)}) ON CONFLICT DO NOTHING`);
+  }
+
+  /** Resolves with the tables that the collector has created, and that still exist. */
+  static async all(writing: Writing): Promise<readonly FleetTable[]> {
+    const tables: FleetTable[] = [];
+    for (const [name] of await writing.transaction.query("SELECT name FROM trivet_table ORDER BY name")) {
+      const table = await FleetTable.open(writing, `${name}`);
+      if (table instanceof FleetTable) tables.push(table);
+    }
+    return tables;
   }
 
   get columnCount(): number {
@@ -89,7 +110,7 @@ export class FleetTable {
   }
 
   /** Adds the `columns` that the table lacks, but at most `countMax`. Resolves with the number that it has added. */
-  async addColumns(columns: readonly Column[], countMax: number): Promise<number> {
+  async addColumns(columns: readonly Column[], countMax: number, job: Job): Promise<number> {
     const { addColumn, lockSchema, columnsOf } = this.#transaction;
     const isMissing = (column: Column): boolean => !this.#columns.has(columnNameOf(column.name));
     if (countMax <= 0 || !columns.some(isMissing)) return 0;
@@ -105,17 +126,19 @@ export class FleetTable {
       await addColumn(this.#plainName, added, type);
       this.#columns.set(added, type);
       count += 1;
+      if (job.maybeInterrupt("columns")) break;
     }
     return count;
   }
 
-  /** Queues a change until the next `flush`. */
-  add(source: Source, change: RowChange): void {
-    this.#queue.push([source, change]);
+  /** Queues a change until the next `flush`, which it calls if the queue is full. */
+  async add(source: Source, change: RowChange): Promise<void> {
+    if (this.#queue.push([source, change]) >= PAGE_ROWS) await this.flush();
   }
 
   /** Applies the queued changes, with one statement each to read, delete and write their rows. */
   async flush(): Promise<void> {
+    if (this.#queue.length === 0) return;
     const changes = this.#queue.map(([source, change]) => {
       const key = keyOf(change.key, change.key);
       return { source, change, key, newKey: change.op === "update" ? keyOf(change.row, change.key) : key };
@@ -134,18 +157,14 @@ export class FleetTable {
   }
 
   /** Sets a column in all current rows of a site. Resolves with false if the column cannot hold the value. */
-  async fill(site: string, column: string, value: RowValue): Promise<boolean> {
-    const name = columnNameOf(column);
+  async fill(site: string, column: string, value: RowValue, job: Job): Promise<boolean> {
+    const [name, plain] = [columnNameOf(column), toPlain(value)];
     const type = this.#columns.get(name);
-    const cell = type ? toCell(toPlain(value), type) : undefined;
-    if (!type || cell === undefined) return false;
-    await this.flush();
-    await this.#transaction.queryEach(
-      (v) =>
-        `UPDATE ${this.#name} SET ${quoteName(name)} = (SELECT c0 FROM ${v}) WHERE site = ${quoteText(site)} AND ${IS_CURRENT}`,
-      [type],
-      [[cell]],
-    );
+    if (!type || toCell(plain, type) === undefined) return false;
+    await this.#rewrite(job, "fill", site, IS_CURRENT, (row) => ({
+      ...row,
+      values: new Map(row.values).set(name, plain),
+    }));
     return true;
   }
 
@@ -153,54 +172,55 @@ export class FleetTable {
    * Marks a site's rows as gone unless they were born or revived within `history`, and the others as purged only if that happened within
    * it. If `isUnknown`, the site has restored a file without a position, so any of its rows may turn up again.
    */
-  async followHistory(site: string, history: readonly Span[], isUnknown: boolean): Promise<void> {
-    await this.flush();
+  async followHistory(site: string, history: readonly Span[], isUnknown: boolean, job: Job): Promise<void> {
     const within = (column: string): string =>
       `(${history.map(([first, last]) => `${column} BETWEEN ${first} AND ${last}`).join(" OR ")})`;
-    const update = (change: string, condition: string) =>
-      this.#transaction.query(
-        `UPDATE ${this.#name} SET ${change} WHERE site = ${quoteText(site)} AND ${condition}`,
-      );
-    await update(`gone_at = '${this.#now}'`, `gone_at IS NULL AND NOT ${within("_born")}`);
-    await update("gone_at = NULL", `gone_at IS NOT NULL AND ${within("_born")}`);
-    const isPurgeUndone = `purged_at IS NOT NULL AND gone_at IS NULL AND NOT ${within("_changed")}`;
-    for await (const rows of this.#pages(site, `(_events IS NOT NULL OR (${isPurgeUndone}))`))
-      await this.#write(rows.map((row) => followEvents(row, history, this.#now)));
-    if (isUnknown) await update("_exact = 0", "gone_at IS NOT NULL AND _exact = 1");
+    const mayChange = [
+      `(gone_at IS NULL) <> ${within("_born")}`,
+      "_events IS NOT NULL",
+      `(purged_at IS NOT NULL AND gone_at IS NULL AND NOT ${within("_changed")})`,
+      ...(isUnknown ? ["(gone_at IS NOT NULL AND _exact = 1)"] : []),
+    ];
+    await this.#rewrite(job, "history", site, mayChange.join(" OR "), (row) => {
+      const followed = followEvents(row, history, job.startedAt);
+      return isUnknown && followed.goneAt !== null ? { ...followed, isExact: false } : followed;
+    });
   }
 
   /** Removes the site's current rows that a snapshot did not have. The snapshot began at the position `since`. */
-  async sweep({ site, position, keepsPurged }: Source, since: number): Promise<void> {
-    await this.flush();
-    const remove = keepsPurged
-      ? `UPDATE ${this.#name} SET purged_at = '${this.#now}', _changed = ${position}`
-      : `DELETE FROM ${this.#name}`;
-    await this.#transaction.query(
-      `${remove} WHERE site = ${quoteText(site)} AND ${IS_CURRENT} AND _changed NOT BETWEEN ${since} AND ${position}`,
-    );
+  sweep({ site, position, keepsPurged }: Source, since: number, job: Job): Promise<void> {
+    const isMissing = `${IS_CURRENT} AND _changed NOT BETWEEN ${since} AND ${position}`;
+    const removal = keepsPurged ? { purgedAt: job.startedAt, changed: position } : { isDeleted: true };
+    return this.#rewrite(job, "sweep", site, isMissing, (row) => ({ ...row, ...removal }));
   }
 
   /**
    * Call this after the snapshot of a restore that has undone a change of the key. The rows that had arrived again under the other key are
    * gone since `restoredAt`. Those that the backup has under its own `key` would count twice, and are removed.
    */
-  async removeRekeyed({ site }: Source, key: readonly string[], restoredAt: string): Promise<void> {
+  async removeRekeyed({ site }: Source, key: readonly string[], restoredAt: string, job: Job): Promise<void> {
     if (!key.every((column) => this.#columns.get(column))) return;
-    const [names, rows] = [
-      key.map(quoteName),
-      `FROM ${this.#name} WHERE site = ${quoteText(site)} AND _exact = 0`,
-    ];
-    await this.#transaction.query(
-      `DELETE ${rows} AND gone_at >= '${restoredAt}' AND (${names}) IN (SELECT ${names} ${rows} AND ${IS_CURRENT})`,
-    );
+    const names = key.map(quoteName);
+    const current = `SELECT ${names} FROM ${this.#name} WHERE site = ${quoteText(site)} AND _exact = 0 AND ${IS_CURRENT}`;
+    const isDouble = `_exact = 0 AND gone_at >= '${restoredAt}' AND (${names}) IN (${current})`;
+    await this.#rewrite(job, "rekey", site, isDouble, (row) => ({ ...row, isDeleted: true }));
   }
 
   /** Moves the odd values of purged and gone rows into their columns, whose types a person may have changed. No snapshot has these rows. */
-  async refit(source: Source): Promise<void> {
-    for await (const rows of this.#pages(source.site, `_odd IS NOT NULL AND NOT (${IS_CURRENT})`)) {
-      for (const { values } of rows) this.#reportMisfits(source, values);
-      await this.#write(rows);
-    }
+  refit(source: Source, job: Job): Promise<void> {
+    return this.#rewrite(job, "refit", source.site, `_odd IS NOT NULL AND NOT (${IS_CURRENT})`, (row) => {
+      this.#reportMisfits(source, row.values);
+      return row;
+    });
+  }
+
+  /** Returns the site's rows to what they were at `time`. */
+  async rollBack(site: string, time: string): Promise<void> {
+    await this.#transaction.query(
+      `DELETE FROM ${this.#name} WHERE site = ${quoteText(site)} AND _stored_at >= '${time}'`,
+    );
+    for await (const versions of readRowsAt(this.#transaction, site, this.#plainName, time))
+      await this.#put(versions.map(decodeVersion));
   }
 
   /**
@@ -227,17 +247,39 @@ export class FleetTable {
     return { rows, sums: checksums.sums, untouched };
   }
 
-  async *#pages(site: string, condition: string): AsyncGenerator<readonly StoredRow[]> {
-    for (let after = "'', 0"; ; ) {
+  /** Replaces each of the site's rows that meet `condition` with the result of `change`. */
+  async #rewrite(
+    job: Job,
+    pass: Pass,
+    site: string,
+    condition: string,
+    change: (row: StoredRow) => StoredRow,
+  ): Promise<void> {
+    const start = job.begin(pass);
+    if (start === null) return;
+    await this.flush();
+    for await (const rows of this.#pages(site, condition, start)) {
+      await this.#write(rows.map(change));
+      const last = rows[PAGE_ROWS - 1];
+      if (last && job.maybeInterrupt(pass, [last.key, last.born])) return;
+    }
+  }
+
+  async *#pages(
+    site: string,
+    condition: string,
+    start: RowPlace = ["", 0],
+  ): AsyncGenerator<readonly StoredRow[]> {
+    for (let [key, born] = start; ; ) {
       const found = await this.#transaction.query(
-        `SELECT ${this.#selection} FROM ${this.#name} AS t WHERE site = ${quoteText(site)} AND (_key, _born) > (${after})
-          AND ${condition} ORDER BY t._key, t._born LIMIT ${PAGE_ROWS}`,
+        `SELECT ${this.#selection} FROM ${this.#name} AS t WHERE site = ${quoteText(site)} AND (_key, _born) > (${quoteText(key)}, ${born})
+          AND (${condition}) ORDER BY t._key, t._born LIMIT ${PAGE_ROWS}`,
       );
       const page = found.map((cells) => this.#toRow(cells));
       yield page;
       const last = page[PAGE_ROWS - 1];
       if (last === undefined) return;
-      after = `${quoteText(last.key)}, ${last.born}`;
+      ({ key, born } = last);
     }
   }
 
@@ -283,22 +325,24 @@ export class FleetTable {
     return found.map((cells) => this.#toRow(cells));
   }
 
-  #toRow([
-    site,
-    goneAt = null,
-    purgedAt = null,
-    odd,
-    key,
-    born,
-    exact,
-    changed,
-    events,
-    ...cells
-  ]: Cells): StoredRow {
+  #toRow(all: Cells): StoredRow {
+    const [
+      site,
+      goneAt = null,
+      purgedAt = null,
+      odd,
+      key,
+      born,
+      exact,
+      changed,
+      events,
+      storedAt = null,
+      ...cells
+    ] = all;
     const columns = this.#layout.slice(Object.keys(OWN_COLUMNS).length);
     const typed = columns.map(([name, type], nth) => [name, fromCell(cells[nth] ?? null, type)] as const);
     const others = Object.entries(parseJsonObject(`${odd ?? "{}"}`) ?? {}) as [string, PlainValue][];
-    return {
+    const stored: RowVersion = {
       ...{
         site: `${site}`,
         key: `${key}`,
@@ -306,26 +350,32 @@ export class FleetTable {
         isExact: exact === "1",
         changed: Number(changed),
       },
-      ...{ goneAt, purgedAt, events: JSON.parse(`${events ?? "[]"}`), isDeleted: false, storedKey: `${key}` },
+      ...{ goneAt, purgedAt, events: JSON.parse(`${events ?? "[]"}`), storedAt },
       values: new Map([...typed.filter(([, value]) => value !== null), ...others]),
     };
+    return { ...stored, isDeleted: false, stored };
   }
 
   async #write(rows: readonly StoredRow[]): Promise<void> {
-    const { queryEach } = this.#transaction;
+    const replaced = rows.flatMap(({ stored }) => stored ?? []);
+    const versions = replaced.map((row) => ({ ...row, name: this.#plainName, content: encodeVersion(row) }));
+    for (const { site, content } of versions) this.#onWritten(site, [content]);
+    await addHistory(this.#transaction, versions, this.#now);
+    await this.#transaction.queryEach(
+      (v) => `DELETE FROM ${this.#name} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
+      ["text", "text", "integer"],
+      rows.flatMap(({ site, key, born, isDeleted, stored }) =>
+        stored !== null && (isDeleted || stored.key !== key) ? [[site, stored.key, `${born}`]] : [],
+      ),
+    );
+    await this.#put(rows.flatMap((row) => (row.isDeleted ? [] : { ...row, storedAt: this.#now })));
+  }
+
+  async #put(rows: readonly RowVersion[]): Promise<void> {
     const layout = this.#layout;
     const columns = layout.slice(Object.keys(OWN_COLUMNS).length);
-    const toCells = ({
-      site,
-      goneAt,
-      purgedAt,
-      key,
-      born,
-      isExact,
-      changed,
-      events,
-      values,
-    }: StoredRow): Cells => {
+    const toCells = (row: RowVersion): Cells => {
+      const { site, goneAt, purgedAt, key, born, isExact, changed, events, values, storedAt } = row;
       const odd = new Map(values);
       const cells = columns.map(([name, type]) => {
         const value = values.get(name) ?? null;
@@ -335,28 +385,28 @@ export class FleetTable {
         return cell;
       });
       const oddText = odd.size > 0 ? JSON.stringify(Object.fromEntries(odd)) : null;
-      const bookkeeping = [
-        `${born}`,
-        isExact ? "1" : "0",
-        `${changed}`,
-        events.length > 0 ? JSON.stringify(events) : null,
-      ];
-      return [site, goneAt, purgedAt, oddText, key, ...bookkeeping, ...cells];
+      const eventsText = events.length > 0 ? JSON.stringify(events) : null;
+      const bookkeeping = [key, `${born}`, isExact ? "1" : "0", `${changed}`, eventsText, storedAt];
+      const all = [site, goneAt, purgedAt, oddText, ...bookkeeping, ...cells];
+      this.#onWritten(site, all);
+      return all;
     };
-    await queryEach(
-      (v) => `DELETE FROM ${this.#name} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
-      ["text", "text", "integer"],
-      rows.flatMap(({ site, key, born, isDeleted, storedKey }) =>
-        storedKey !== null && (isDeleted || storedKey !== key) ? [[site, storedKey, `${born}`]] : [],
-      ),
-    );
     const names = layout.map(([name]) => quoteName(name));
     // Without `WHERE true`, SQLite would parse `ON` as part of a join. The alias lets a table be called `excluded`.
-    await queryEach(
+    await this.#transaction.queryEach(
       (v) => `INSERT INTO ${this.#name} AS t (${names}) SELECT * FROM ${v} WHERE true
         ON CONFLICT (site, _key, _born) DO UPDATE SET ${names.map((name) => `${name} = excluded.${name}`)}`,
       layout.map(([, type]) => type),
-      rows.filter(({ isDeleted }) => !isDeleted).map(toCells),
+      rows.map(toCells),
     );
   }
+}
+
+function encodeVersion(row: RowVersion): string {
+  return JSON.stringify({ ...row, values: [...row.values] });
+}
+
+function decodeVersion(text: string): RowVersion {
+  const row = JSON.parse(text);
+  return { ...row, values: new Map(row.values) };
 }

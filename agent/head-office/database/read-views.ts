@@ -4,6 +4,7 @@ import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { PROBLEMS } from "../../services/fleet/site/reported-problems.ts";
 import type { RunningStep } from "../fleet/rollout/rollout.ts";
 import { type Cell, type Cells, storable, type Transaction } from "./database.ts";
+import type { Roster } from "./roster.ts";
 import { SiteStream, type TableState } from "./site-stream.ts";
 import type { Counts, FleetView, SiteLine, SiteView, TableView } from "./views.ts";
 
@@ -15,7 +16,7 @@ const VERSIONS_MAX = 6;
 /** Returns `trivet_site` as it is shown. If a row has not been written for a long time, the site's collector has stopped. */
 function sitesAt(now: string): string {
   const isStale = `checked_at < '${new Date(Date.parse(now) - 3 * REFRESH_MS).toISOString()}'`;
-  return `(SELECT site, state, document, agent, software, problems, report, CASE WHEN ${isStale} THEN -1 ELSE rank END AS rank,
+  return `(SELECT site, state, document, agent, software, problems, report, roster, CASE WHEN ${isStale} THEN -1 ELSE rank END AS rank,
     CASE WHEN ${isStale} THEN 'no collector' ELSE health END AS health FROM trivet_site) AS s`;
 }
 
@@ -73,15 +74,19 @@ export async function readSiteView(
 ): Promise<SiteView | null> {
   const site = storable(name);
   const where = `WHERE site = ${quoteText(site)}`;
-  const [[report, ...line] = []] = await transaction.query(
-    `SELECT report, ${LINE} FROM ${sitesAt(now)} ${where}`,
+  const [[report, roster, ...line] = []] = await transaction.query(
+    `SELECT report, roster, ${LINE} FROM ${sitesAt(now)} ${where}`,
   );
   if (report === undefined) return null;
   const stream = (await SiteStream.read(transaction, [site])).get(site);
   const events = await transaction.query(`SELECT at, event FROM trivet_event ${where} ORDER BY id DESC`);
+  const boxes: Roster["boxes"] = JSON.parse(`${roster}`)?.boxes ?? [];
   return {
     ...toLine(line),
     report: JSON.parse(`${report}`),
+    joinedMs: Object.fromEntries(
+      boxes.flatMap(({ id, joinedAt }) => (joinedAt ? [[id, toMs(joinedAt)]] : [])),
+    ),
     receivedMs: stream?.receivedAt ? toMs(stream.receivedAt) : null,
     backlog: stream?.backlog ?? 0,
     tables: stream?.tables.map(toTableView) ?? [],

@@ -28,7 +28,7 @@ export type Span = readonly [first: number, last: number];
 type RowEvent = readonly [kind: "revived" | "purged", position: number];
 
 /** A row at head office. A site may use a key again, so a row is identified by its site, its key and `born`. */
-export interface StoredRow {
+export interface RowVersion {
   readonly site: string;
   /** See `keyOf`. */
   key: string;
@@ -44,11 +44,17 @@ export interface StoredRow {
   purgedAt: Cell;
   /** What the other fields no longer show since a restore. The next restore may return to it. Most rows have no events. */
   events: readonly RowEvent[];
-  isDeleted: boolean;
   /** The values that are not NULL, by the name of their column at head office. */
   values: ReadonlyMap<string, PlainValue>;
-  /** The key under which the database has the row, or null for a new row. */
-  readonly storedKey: string | null;
+  /** The time at which head office wrote this version. */
+  readonly storedAt: Cell;
+}
+
+/** A row for the time of one transaction. */
+export interface StoredRow extends RowVersion {
+  isDeleted: boolean;
+  /** The version that the database has, or null for a new row. */
+  readonly stored: RowVersion | null;
 }
 
 /** Returns a row's events, including the purge that `purgedAt` shows. */
@@ -60,15 +66,15 @@ function eventsOf({ events, purgedAt, changed }: StoredRow): readonly RowEvent[]
   ];
 }
 
-/** Returns the row as the events within `history` have left it. A row that stays gone keeps its last state. */
+/** Returns the row as its birth and its events within `history` have left it. A row that stays gone keeps its last state. */
 export function followEvents(row: StoredRow, history: readonly Span[], now: string): StoredRow {
   const events = eventsOf(row);
+  const isWithin = (position: number) =>
+    history.some(([first, last]) => first <= position && position <= last);
   const positionOf = (wanted: RowEvent[0]): number | undefined =>
-    events.find(
-      ([kind, position]) =>
-        kind === wanted && history.some(([first, last]) => first <= position && position <= last),
-    )?.[1];
-  if (row.goneAt !== null && positionOf("revived") === undefined) return row;
+    events.find(([kind, position]) => kind === wanted && isWithin(position))?.[1];
+  if (!isWithin(row.born) && positionOf("revived") === undefined)
+    return { ...row, goneAt: row.goneAt ?? now };
   const purge = positionOf("purged");
   const purgedAt = purge === undefined ? null : (row.purgedAt ?? now);
   return { ...row, events, goneAt: null, purgedAt, changed: purge ?? row.changed };
@@ -103,7 +109,7 @@ export class RowSet {
     if (op === "snapshot" && !isDeepStrictEqual(found?.values, values)) source.onRepaired();
     const row: StoredRow = found ?? {
       ...{ site, key: "", born: position, isExact: op === "insert" && source.isComplete, changed: position },
-      ...{ goneAt: null, purgedAt: null, events: [], isDeleted: false, values, storedKey: null },
+      ...{ goneAt: null, purgedAt: null, events: [], isDeleted: false, values, storedAt: null, stored: null },
     };
     // A site has only one row with a key. Here a second one is the loser of a REPLACE, or one whose deletion a restore has taken back.
     for (const other of [key, newKey].flatMap((each) => this.#current(source, each)))

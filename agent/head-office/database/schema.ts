@@ -9,15 +9,25 @@ const MIGRATIONS: readonly ((dialect: Dialect) => readonly string[])[] = [
     `CREATE TABLE trivet_message (site text NOT NULL, timeline text NOT NULL, id ${integer} NOT NULL, at ${time} NOT NULL,
       received_at ${time} NOT NULL, topic text NOT NULL, payload ${json}, bytes ${blob}) ${partitionedByReceipt}`,
     "CREATE INDEX trivet_message_by_site ON trivet_message (site, received_at)",
+    // The messages that only a stolen key has vouched for.
+    `CREATE TABLE trivet_set_aside (site text NOT NULL, timeline text NOT NULL, id ${integer} NOT NULL, at ${time} NOT NULL,
+      received_at ${time} NOT NULL, topic text NOT NULL, payload ${json}, bytes ${blob})`,
+    // See `history.ts`.
+    `CREATE TABLE trivet_history (id ${serialKey}, site text NOT NULL, name text NOT NULL, stored_at ${time} NOT NULL,
+      replaced_at ${time} NOT NULL, content text NOT NULL)`,
+    "CREATE INDEX trivet_history_by_site ON trivet_history (site, replaced_at)",
+    // The tables that the collector has created for the sites.
+    "CREATE TABLE trivet_table (name text PRIMARY KEY)",
     // See `SiteStream`.
     `CREATE TABLE trivet_stream (site text PRIMARY KEY, batches ${integer} NOT NULL DEFAULT 0, received_at ${time},
       backlog ${integer} NOT NULL DEFAULT 0, created_tables ${integer} NOT NULL DEFAULT 0, created_columns ${integer} NOT NULL DEFAULT 0,
-      timelines text NOT NULL DEFAULT '[]', tables text NOT NULL DEFAULT '[]')`,
-    // The messages of a transaction whose end has not arrived yet, one row for each batch.
-    `CREATE TABLE trivet_held (site text, timeline text, last ${integer}, messages text NOT NULL, PRIMARY KEY (site, timeline, last))`,
+      timelines text NOT NULL DEFAULT '[]', tables text NOT NULL DEFAULT '[]', keys text NOT NULL DEFAULT '[]')`,
+    // The messages that are not applied to the tables yet, one row for each batch.
+    `CREATE TABLE trivet_held (site text, timeline text, last ${integer}, messages text NOT NULL, received_at ${time} NOT NULL,
+      PRIMARY KEY (site, timeline, last))`,
     // `rank` is lowest for the worst site.
     `CREATE TABLE trivet_site (site text PRIMARY KEY, health text NOT NULL, state text NOT NULL, rank ${real} NOT NULL, problems ${json} NOT NULL,
-      checked_at ${time} NOT NULL, document text, agent text, software text, report ${json})`,
+      checked_at ${time} NOT NULL, document text, agent text, software text, report ${json}, roster text)`,
     `CREATE TABLE trivet_event (id ${serialKey}, site text NOT NULL, at ${time} NOT NULL, event text NOT NULL)`,
     "CREATE INDEX trivet_event_by_site ON trivet_event (site, id)",
   ],

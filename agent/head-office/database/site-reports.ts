@@ -1,8 +1,11 @@
 import { describeSoftware } from "../../cli/format-status.ts";
 import type { Problem } from "../../core/status/problems.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { shortId } from "../../services/fleet/site/fleet-report.ts";
 import { rankOf, type SiteStatus } from "../fleet/show-sites.ts";
 import { type Cell, type Cells, storable, storableJson, type Transaction } from "./database.ts";
+import { addHistory, type OldVersion } from "./history.ts";
+import { nextRoster, type Roster } from "./roster.ts";
 import { addEvents, type SiteEvent } from "./schema.ts";
 
 const TEXT_LENGTH_MAX = 500;
@@ -14,10 +17,22 @@ export async function writeReports(
   now: string,
 ): Promise<void> {
   const found =
-    await transaction.query(`SELECT site, health, state, document, agent, software, report FROM trivet_site
+    await transaction.query(`SELECT site, health, state, document, agent, software, report, roster FROM trivet_site
     WHERE site IN (${sites.map(({ site }) => quoteText(site))})`);
   const before = new Map(found.map(([site, ...rest]) => [site, rest]));
   const events: SiteEvent[] = [];
+  const versions: OldVersion[] = [];
+  const followRoster = ({ site, report }: SiteStatus, stored: Cell): Cell => {
+    if (report === null) return stored;
+    const old: Roster | null = JSON.parse(`${stored}`);
+    const roster = nextRoster(old, report, now);
+    for (const { id, name } of roster.boxes)
+      if (old?.boxes.every((box) => box.id !== id))
+        events.push([site, `A new box has joined: ${toText(name)} (${shortId(id)}).`]);
+    const text = JSON.stringify(roster);
+    if (text !== stored) versions.push({ site, name: "trivet_site.roster", content: `${stored}` });
+    return text;
+  };
   const toCells = (status: SiteStatus): Cells => {
     const { site, problems, report } = status;
     const old = before.get(site) ?? [];
@@ -36,7 +51,8 @@ export async function writeReports(
     const reason = health !== old[0] && problems[0] ? ` (${toText(problems[0].text)})` : "";
     if (changes.length > 0 && health !== "never seen")
       events.push([site, `Now: ${changes.join(", ")}${reason}.`]);
-    return [site, `${rankOf({ ...status, health })}`, toJson(problems.map(toStored)), now, ...shown];
+    const roster = followRoster(status, old[6] ?? null);
+    return [site, `${rankOf({ ...status, health })}`, toJson(problems.map(toStored)), now, ...shown, roster];
   };
   const names = [
     "rank",
@@ -48,13 +64,15 @@ export async function writeReports(
     "agent",
     "software",
     "report",
+    "roster",
   ];
   await transaction.queryEach(
     (v) => `INSERT INTO trivet_site (site, ${names}) SELECT * FROM ${v} WHERE true
       ON CONFLICT (site) DO UPDATE SET ${names.map((name) => `${name} = excluded.${name}`)}`,
-    ["text", "real", "json", "time", "text", "text", "text", "text", "text", "json"],
+    ["text", "real", "json", "time", "text", "text", "text", "text", "text", "json", "text"],
     sites.toSorted((one, other) => one.site.localeCompare(other.site)).map(toCells),
   );
+  await addHistory(transaction, versions, now);
   await addEvents(transaction, events, now);
 }
 

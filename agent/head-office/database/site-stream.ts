@@ -2,11 +2,15 @@ import type { StreamPosition } from "../../core/store/data/stream.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { type Batch, ID_LIMIT, type Receipt } from "../../services/fleet/private-message.ts";
 import type { Cells, Transaction } from "./database.ts";
+import { addHistory, type OldVersion, pruneHistory, readValueAt, type SiteValue } from "./history.ts";
+import type { Bookmark } from "./job.ts";
 import type { Span } from "./row-set.ts";
 import type { Verified } from "./views.ts";
 
-/** A site that was restored every week for twenty years stays below this. A position must remain a safe integer. */
-const TIMELINES_MAX = 1_024;
+/** A site that was restored every week for twenty years stays below this. With `all`, a position is still a safe integer. */
+const TIMELINES_MAX = { eachKey: 1_024, all: 8_192 };
+/** A site's history is pruned once in this many batches. */
+const PRUNING_BATCHES = 64;
 /** A site remembers fewer of its timelines than this, so older ones are of no use in a receipt. */
 const RECEIPT_TIMELINES_MAX = 64;
 /** A site captures at most half as many tables at a time. A table whose state is forgotten only needs a snapshot. */
@@ -36,10 +40,14 @@ export interface TableState {
   check: { buckets: readonly number[]; repaired: number } | null;
   verified: Verified | null;
   problem: string | null;
+  /** Null unless the work on a message was interrupted. */
+  bookmark: Bookmark | null;
 }
 
 export interface TimelineState {
   readonly timeline: string;
+  /** The number of the site's key that has claimed `id`, counted from 1. */
+  key: number;
   /** The id up to which head office has the timeline's messages. */
   id: number;
   /** The id and the time of the last message that was stored, or null. */
@@ -57,19 +65,23 @@ export class SiteStream {
   receivedAt: string | null;
   /** The numbers of tables and columns that exist because of this site. */
   readonly created: { tables: number; columns: number };
+  /** The ids of the site's keys, oldest first. The last one is current. */
+  readonly keys: string[];
   /** In the order in which they became known. */
-  readonly #timelines: TimelineState[];
+  #timelines: TimelineState[];
   #tables: readonly TableState[];
-  readonly #storedTables: string;
+  /** The JSON of those two fields, as the database has it. */
+  #stored: { readonly timelines: string; readonly tables: string };
 
-  private constructor([site, batches, backlog, receivedAt, tables, columns, timelines, states]: Cells) {
+  private constructor([site, batches, backlog, receivedAt, tables, columns, timelines, states, keys]: Cells) {
     this.site = `${site}`;
     [this.batches, this.backlog] = [Number(batches), Number(backlog)];
     this.receivedAt = receivedAt ? `${receivedAt}` : null;
     this.created = { tables: Number(tables), columns: Number(columns) };
     this.#timelines = JSON.parse(`${timelines}`);
-    this.#storedTables = `${states}`;
-    this.#tables = JSON.parse(this.#storedTables);
+    this.#tables = JSON.parse(`${states}`);
+    this.#stored = { timelines: `${timelines}`, tables: `${states}` };
+    this.keys = JSON.parse(`${keys}`);
   }
 
   /** Reads the sites' rows, and locks them. Two collectors may therefore get the same batch, and only one stores it. */
@@ -91,32 +103,62 @@ export class SiteStream {
     end = "",
   ): Promise<ReadonlyMap<string, SiteStream>> {
     const rows =
-      await query(`SELECT site, batches, backlog, received_at, created_tables, created_columns, timelines, tables
+      await query(`SELECT site, batches, backlog, received_at, created_tables, created_columns, timelines, tables, keys
       FROM trivet_stream WHERE site IN (${sites.map(quoteText)}) ORDER BY site ${end}`);
     return new Map(rows.map((row) => [`${row[0]}`, new SiteStream(row)]));
   }
 
-  static async save({ queryEach }: Transaction, streams: readonly SiteStream[]): Promise<void> {
+  /** Writes the sites' rows, and keeps what has changed in the history. Resolves with those old versions. */
+  static async save(
+    transaction: Transaction,
+    streams: readonly SiteStream[],
+    now: string,
+  ): Promise<readonly OldVersion[]> {
+    const versions: OldVersion[] = [];
     const toCells = (stream: SiteStream): Cells => {
-      const { site, batches, backlog, receivedAt, created } = stream;
-      const tables = JSON.stringify(stream.#tables);
+      const { site, batches, backlog, receivedAt, created, keys } = stream;
+      const ifChanged = (field: "timelines" | "tables", value: unknown): string | null => {
+        const [text, content] = [JSON.stringify(value), stream.#stored[field]];
+        if (text === content) return null;
+        versions.push({ site, name: `trivet_stream.${field}` satisfies SiteValue, content });
+        return text;
+      };
       const counts = [batches, backlog, created.tables, created.columns].map(String);
-      return [
-        site,
-        ...counts,
-        receivedAt,
-        JSON.stringify(stream.#timelines),
-        tables === stream.#storedTables ? null : tables,
-      ];
+      const states = [ifChanged("timelines", stream.#timelines), ifChanged("tables", stream.#tables)];
+      return [site, ...counts, receivedAt, JSON.stringify(keys), ...states];
     };
-    await queryEach(
+    await transaction.queryEach(
       (
         v,
-      ) => `UPDATE trivet_stream SET (batches, backlog, created_tables, created_columns, received_at, timelines, tables)
-        = (c1, c2, c3, c4, c5, c6, coalesce(c7, tables)) FROM ${v} WHERE site = c0`,
-      ["text", "integer", "integer", "integer", "integer", "time", "text", "text"],
+      ) => `UPDATE trivet_stream SET (batches, backlog, created_tables, created_columns, received_at, keys, timelines, tables)
+        = (c1, c2, c3, c4, c5, c6, coalesce(c7, timelines), coalesce(c8, tables)) FROM ${v} WHERE site = c0`,
+      ["text", "integer", "integer", "integer", "integer", "time", "text", "text", "text"],
       streams.map(toCells),
     );
+    await addHistory(transaction, versions, now);
+    const due = streams.flatMap(({ site, batches }) => (batches % PRUNING_BATCHES === 0 ? site : []));
+    await pruneHistory(transaction, due, now);
+    return versions;
+  }
+
+  /** Returns to the positions and the tables' states of `time`. That leaves nothing in the history. */
+  async rollBack(transaction: Transaction, time: string): Promise<void> {
+    const read = async (field: "timelines" | "tables"): Promise<string> =>
+      (await readValueAt(transaction, this.site, `trivet_stream.${field}`, time)) ?? this.#stored[field];
+    const [timelines, tables] = [await read("timelines"), await read("tables")];
+    await transaction.queryEach(
+      (v) => `UPDATE trivet_stream SET (timelines, tables) = (c1, c2) FROM ${v} WHERE site = c0`,
+      ["text", "text", "text"],
+      [[this.site, timelines, tables]],
+    );
+    this.#stored = { timelines, tables };
+    this.#timelines = JSON.parse(timelines);
+    this.#tables = JSON.parse(tables);
+  }
+
+  /** Asks for a snapshot of each table. */
+  distrustTables(): void {
+    for (const state of this.#tables) Object.assign(state, { isStale: true, snapshot: null, problem: null });
   }
 
   get tables(): readonly TableState[] {
@@ -133,8 +175,10 @@ export class SiteStream {
   enter(timeline: string): { readonly state: TimelineState; readonly isNew: boolean } | null {
     const known = this.#timelines.find((each) => each.timeline === timeline);
     if (known) return { state: known, isNew: false };
-    if (this.#timelines.length >= TIMELINES_MAX) return null;
-    const state = { timeline, id: 0, newest: null, isHeld: false };
+    const key = this.keys.length;
+    const own = this.#timelines.filter((each) => each.key === key);
+    if (own.length >= TIMELINES_MAX.eachKey || this.#timelines.length >= TIMELINES_MAX.all) return null;
+    const state = { timeline, key, id: 0, newest: null, isHeld: false };
     this.#timelines.push(state);
     return { state, isNew: this.#timelines.length > 1 };
   }
@@ -160,7 +204,7 @@ export class SiteStream {
     if (known) return known;
     const state: TableState = {
       ...{ table, timeline: null, isStale: true, restoredAt: null, key: [], hasNewKey: false },
-      ...{ snapshot: null, failures: 0, check: null, verified: null, problem: null },
+      ...{ snapshot: null, failures: 0, check: null, verified: null, problem: null, bookmark: null },
     };
     this.#tables = [...this.#tables, state].slice(-TABLES_MAX);
     return state;
@@ -170,10 +214,12 @@ export class SiteStream {
     const scans = this.#tables.flatMap(({ table, isStale, check }) =>
       isStale || check ? { table, buckets: isStale ? null : (check?.buckets ?? null) } : [],
     );
+    // The tables take turns, because the site never scans one that it does not have, such as one that a thief has made up.
+    const first = (this.batches % Math.ceil(scans.length / SCANS_MAX)) * SCANS_MAX;
     return {
       outcome,
       positions: outcome === "gap" || previous === null ? this.#timelines.slice(-RECEIPT_TIMELINES_MAX) : [],
-      scans: scans.slice(-SCANS_MAX),
+      scans: scans.slice(first, first + SCANS_MAX),
       problem: this.#tables.find(({ problem }) => problem !== null)?.problem ?? null,
     };
   }

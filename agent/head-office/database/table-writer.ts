@@ -6,8 +6,9 @@ import { count } from "../../platform/text/count.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Batch, SentMessage } from "../../services/fleet/private-message.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";
-import { storable, type Transaction } from "./database.ts";
-import { FleetTable } from "./fleet-table.ts";
+import { storable } from "./database.ts";
+import { FleetTable, type Writing } from "./fleet-table.ts";
+import { Job } from "./job.ts";
 import { parseChange } from "./parse-change.ts";
 import type { Source } from "./row-set.ts";
 import type { SiteEvent } from "./schema.ts";
@@ -32,6 +33,7 @@ interface Target {
   readonly state: TableState;
   readonly table: FleetTable;
   readonly source: Source;
+  readonly job: Job;
   /** Converts the id of a message on the same timeline to its position. */
   readonly positionOf: (id: number) => number;
 }
@@ -39,23 +41,31 @@ interface Target {
 /** Applies the sites' messages about captured tables to head office's tables, for the time of one transaction. */
 export class TableWriter {
   readonly events: SiteEvent[] = [];
-  readonly #transaction: Transaction;
-  readonly #now: string;
+  readonly #writing: Writing;
+  readonly #isOverdue: () => boolean;
   readonly #tables = new Map<string, Awaited<ReturnType<typeof FleetTable.open>>>();
   readonly #refusals: Refusals;
 
-  /** The writer skips the tables in `refusals`, and adds to them before it rejects with `value-refused`. */
-  constructor(transaction: Transaction, now: string, refusals: Refusals) {
-    this.#transaction = transaction;
+  /** The writer skips the tables in `refusals`, and adds to them before it rejects with `value-refused`. For `isOverdue`, see `Job`. */
+  constructor(writing: Writing, refusals: Refusals, isOverdue: () => boolean) {
+    this.#writing = writing;
     this.#refusals = refusals;
-    this.#now = now;
+    this.#isOverdue = isOverdue;
   }
 
-  /** `messages` are of the timeline of `batch`. Some changes are only queued, so call `flush` at the end. */
-  async apply(stream: SiteStream, batch: Batch, messages: readonly SentMessage[]): Promise<void> {
+  /**
+   * Applies `messages`, which are of the timeline of `batch`, until the slice is over. Resolves with those that are left. Some changes are
+   * only queued, so call `flush` at the end.
+   */
+  async apply(
+    stream: SiteStream,
+    batch: Batch,
+    messages: readonly SentMessage[],
+  ): Promise<readonly SentMessage[]> {
     const kept = new Set(batch.keepPurged.map(asciiLowerCase));
     const positionOf = (id: number): number => stream.positionOf({ timeline: batch.timeline, id });
-    for (const message of messages) {
+    for (const [nth, message] of messages.entries()) {
+      if (nth > 0 && this.#isOverdue()) return messages.slice(nth);
       const parsed = parseChange(message);
       if (parsed === null) continue;
       const { change } = parsed;
@@ -66,18 +76,23 @@ export class TableWriter {
         giveUp(state, `head office's database has refused a row of ${name} (${refusal})`);
         continue;
       }
+      const job = new Job(positionOf(message.id), state.bookmark, this.#writing.now, this.#isOverdue);
       await this.#noteRefusal(name, async () => {
         const table = await this.#open(stream, state, change.op === "reset" ? change.columns : null);
         if (table === null) return;
         if (state.timeline !== batch.timeline) {
-          await table.followHistory(stream.site, stream.historyOf(batch), batch.ancestors === null);
-          const restoredAt = batch.ancestors?.length === 0 ? null : this.#now;
+          await table.followHistory(stream.site, stream.historyOf(batch), batch.ancestors === null, job);
+          if (job.isInterrupted) return;
+          const restoredAt = batch.ancestors?.length === 0 ? null : job.startedAt;
           Object.assign(state, { timeline: batch.timeline, isStale: true, restoredAt, snapshot: null });
         }
         const source = sourceOf(stream.site, state, positionOf(message.id), kept.has(state.table));
-        await this.#apply({ stream, state, table, source, positionOf }, message.id, change);
+        await this.#apply({ stream, state, table, source, positionOf, job }, message.id, change);
       });
+      state.bookmark = job.bookmark;
+      if (job.isInterrupted) return messages.slice(nth);
     }
+    return [];
   }
 
   async flush(): Promise<void> {
@@ -100,13 +115,13 @@ export class TableWriter {
     columns: readonly Column[] | null,
   ): Promise<FleetTable | null> {
     const name = tableNameOf(state.table);
-    const open = () => FleetTable.open(this.#transaction, name, this.#now);
+    const open = () => FleetTable.open(this.#writing, name);
     let table = this.#tables.get(name) ?? (await open());
     const { created } = stream;
     const mayCreate =
       created.tables < CREATED_MAX.tables && created.columns + (columns?.length ?? 0) <= CREATED_MAX.columns;
     if (table === "missing" && columns?.length && mayCreate) {
-      await FleetTable.create(this.#transaction, name, columns);
+      await FleetTable.create(this.#writing.transaction, name, columns);
       created.tables += 1;
       created.columns += columns.length;
       table = await open();
@@ -127,13 +142,14 @@ export class TableWriter {
   }
 
   async #apply(target: Target, id: number, change: RowChange | TableChange): Promise<void> {
-    const { stream, state, table, source } = target;
+    const { stream, state, table, source, job } = target;
     const addColumns = async (columns: readonly Column[]): Promise<void> => {
       const { created } = stream;
       const room = Math.max(CROWDED.columns - table.columnCount, CROWDED.createdMax - created.columns);
       created.columns += await table.addColumns(
         columns,
         Math.min(room, CREATED_MAX.columns - created.columns),
+        job,
       );
     };
     switch (change.op) {
@@ -141,6 +157,7 @@ export class TableWriter {
         // Queued rows may still report a problem that the snapshot is about to solve.
         await table.flush();
         await addColumns(change.columns);
+        if (job.isInterrupted) return;
         // The rows of a table that the site has dropped stay as they are, because the next step of a migration may bring it back.
         const key =
           change.key.length > 0 ? change.key.slice(0, KEY_COLUMNS_MAX).map(columnNameOf) : state.key;
@@ -151,7 +168,7 @@ export class TableWriter {
       }
       case "add column":
         await addColumns([change.column]);
-        if (change.value !== null && !(await table.fill(stream.site, change.column.name, change.value)))
+        if (change.value !== null && !(await table.fill(stream.site, change.column.name, change.value, job)))
           state.isStale = true;
         return;
       case "complete":
@@ -165,7 +182,7 @@ export class TableWriter {
   }
 
   async #endSnapshot(
-    { stream, state, table, source, positionOf }: Target,
+    { stream, state, table, source, positionOf, job }: Target,
     { since, rows }: Extract<TableChange, { op: "complete" }>,
   ): Promise<void> {
     const { snapshot, hasNewKey, restoredAt } = state;
@@ -176,9 +193,10 @@ export class TableWriter {
       return;
     }
     // Under a new key, each old row has arrived again. Keeping it as purged would count it twice.
-    await table.sweep({ ...source, keepsPurged: source.keepsPurged && !hasNewKey }, positionOf(since));
-    if (hasNewKey && restoredAt !== null) await table.removeRekeyed(source, state.key, restoredAt);
-    await table.refit(source);
+    await table.sweep({ ...source, keepsPurged: source.keepsPurged && !hasNewKey }, positionOf(since), job);
+    if (hasNewKey && restoredAt !== null) await table.removeRekeyed(source, state.key, restoredAt, job);
+    await table.refit(source, job);
+    if (job.isInterrupted) return;
     Object.assign(state, { snapshot: null, failures: 0, hasNewKey: false, restoredAt: null });
     if (rows > 0)
       this.events.push([

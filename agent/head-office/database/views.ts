@@ -37,6 +37,7 @@ export interface SiteView extends SiteLine {
   readonly report: {
     readonly at?: number;
     readonly boxes?: readonly {
+      readonly id: string;
       readonly name: string;
       readonly isVoter: boolean;
       readonly agent: string | null;
@@ -47,6 +48,8 @@ export interface SiteView extends SiteLine {
     readonly unsentSince?: number;
     readonly lost?: number;
   } | null;
+  /** When head office first saw each box that has joined after the site's first report, by the box's id. */
+  readonly joinedMs: Readonly<Record<string, number>>;
   /** The time of the site's last batch, and the number of messages that were waiting behind it. */
   readonly receivedMs: number | null;
   readonly backlog: number;

@@ -1,14 +1,15 @@
 import { createPublicKey, generateKeyPairSync, type KeyObject, randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
-import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { type ParsedArguments, printResult, refuseFlags, UsageError } from "../../cli/command.ts";
 import { newClusterKey } from "../../cli/commands/key.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { type Order, signOrder } from "../../services/fleet/order.ts";
+import { type Order, signOrder, type Theft } from "../../services/fleet/order.ts";
 import { idOfKey, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { ENROLMENT_BYTES_MAX } from "../../services/fleet/site/fleet-objects.ts";
 import { parseSiteBroker, readBrokerCa, readConnectionOptions } from "./broker/with-broker.ts";
+import { recordAtDesk } from "./directory/desk-log.ts";
 import { FLEET_FILE, type Fleet, knownFleet, knownSite, toText, writeFleet } from "./directory/fleet-file.ts";
 import {
   newPassword,
@@ -106,7 +107,8 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
 
 export async function rekey(args: ParsedArguments): Promise<void> {
   const site = args.operand;
-  const { file, passwordFile, steps } = await replaceCredentials(args, site, []);
+  refuseFlags(args, ["since", "keep"], "a site without --stolen");
+  const { file, passwordFile, steps } = await replaceCredentials(args, site, null);
   const lines = [
     `Wrote ${file} with a new key. Reports signed with the old key are now ignored. Next steps:`,
     ...steps,
@@ -117,10 +119,10 @@ export async function rekey(args: ParsedArguments): Promise<void> {
 }
 
 /**
- * Replaces a site's key and broker password, and adds an `Order` to remove the `stolen` boxes. Resolves with the `steps` that are left to
+ * Replaces a site's key and broker password, and adds an `Order` to undo the `theft`, if any. Resolves with the `steps` that are left to
  * disable the old login. The new credentials are delivered in a file, because a stolen box can read all that the broker sends to the site.
  */
-export async function replaceCredentials(args: ParsedArguments, site: string, stolen: readonly string[]) {
+export async function replaceCredentials(args: ParsedArguments, site: string, theft: Theft | null) {
   const fleet = knownFleet();
   const { key = "", flags = [], replaced = [] } = fleet.sites[knownSite(fleet, site)] ?? {};
   const missing = flags.find((flag) => flag !== "password-file" && !args.has(flag));
@@ -130,9 +132,10 @@ export async function replaceCredentials(args: ParsedArguments, site: string, st
     );
   const order = {
     grantKey: readGrantKey(args, fleet),
-    replaced: [...replaced, { keyId: idOfKey(parseTrustedKey(key, FLEET_FILE)), stolen }],
+    replaced: [...replaced, { keyId: idOfKey(parseTrustedKey(key, FLEET_FILE)), ...(theft && { theft }) }],
   };
   const credentials = issue(fleet, site, args, fleet.hasServer || flags.includes("password-file"), order);
+  await recordAtDesk(theft ? "site rekeyed after a theft" : "site rekeyed", { site, ...theft });
   await save(fleet, [credentials]);
   const { passwordFile } = credentials;
   const steps = [

@@ -18,6 +18,7 @@ import { publicKeyOf } from "../../platform/crypto/identity-key.ts";
 import { decryptWith, encryptFor } from "../../platform/crypto/wrapped-key.ts";
 import { json, nullable, object, text } from "../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { count } from "../../platform/text/count.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { isTrivetError, TrivetError, unlessInvalid } from "../../platform/trivet-error.ts";
 import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
@@ -32,6 +33,7 @@ import {
 } from "../../services/fleet/tunnel/grant.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
 import { parseSitesFlag, withBroker } from "./broker/with-broker.ts";
+import { recordAtDesk } from "./directory/desk-log.ts";
 import { FLEET_FILE, type Fleet, keyIdsOf, knownFleet, writeFleet } from "./directory/fleet-file.ts";
 import { FLEET_KEY, GRANT_KEY, newPassword, OWN_GRANT, OWN_KEY } from "./directory/secrets.ts";
 import { assertServerPresent, COPY_SERVER, setPersonLogin } from "./directory/server.ts";
@@ -41,6 +43,7 @@ import { describeSites } from "./rollout/site-progress.ts";
 const SITES_BYTES_MAX = 32 * 1024;
 /** Sites report at most once in ten seconds by themselves, so `grant revoke` polls them. A box passes a list on to the others within seconds. */
 const CONFIRM = { polls: 4, pauseMs: 2_000 };
+const WARNING_MS = 14 * UNIT_MS.d;
 const LOGIN_PURPOSE = ["broker password"] as const;
 
 /** The file that a person gets. It has no secret: `password`, the login for the fleet's own server, is encrypted for that person's key. */
@@ -102,7 +105,7 @@ export async function grant(args: ParsedArguments): Promise<void> {
   const earlier = fleet.grants.filter((each) => each.name === name && isValid(each)).length;
   const grants = [...fleet.grants, issued];
   await writeFleet({ ...fleet, grants });
-  // The broker knows nothing of expiry.
+  // The broker refuses an expired login by itself, so this only keeps its files short.
   for (const person of new Set(fleet.hasServer ? fleet.grants.map((each) => each.name) : []))
     if (person !== name && !grants.some((each) => each.name === person && isValid(each)))
       await setPersonLogin(fleet.fleet, person, null);
@@ -141,12 +144,18 @@ export async function issueGrant(
   assertServerPresent(fleet);
   const [id, signedMs] = [randomBytes(GRANT_ID_BYTES).toString("hex"), Date.now()];
   const issued = { id, ...terms, keyId: idOfKey(key), signedMs, expiresMs: signedMs + lifeMs };
+  await recordAtDesk("grant created", issued);
   const plain = fleet.hasServer ? newPassword() : null;
   const password =
     plain && encryptFor(publicKeyOf(key), LOGIN_PURPOSE, Buffer.from(plain)).toString("base64");
   const signed = signGrant({ ...issued, fleet: fleet.fleet }, grantKey);
   await replaceFileAt(file, `${GRANT_FILE.encode({ grant: signed, password })}\n`);
-  if (plain !== null) await setPersonLogin(fleet.fleet, terms.name, { password: plain, sites: terms.sites });
+  if (plain !== null)
+    await setPersonLogin(fleet.fleet, terms.name, {
+      password: plain,
+      sites: terms.sites,
+      expiresMs: issued.expiresMs,
+    });
   return issued;
 }
 
@@ -184,7 +193,7 @@ export function readPerson(fleet: Fleet): Person {
 export async function listGrants(args: ParsedArguments): Promise<void> {
   const { grants } = knownFleet();
   const rows = grants.map((each) => {
-    const state = each.isRevoked ? "revoked" : isValid(each) ? "valid" : "expired";
+    const state = each.isRevoked ? "revoked" : isValid(each) ? (describeExpiry(each) ?? "valid") : "expired";
     return [each.name, each.role, each.sites?.join(",") ?? "all", formatTime(each.expiresMs), state];
   });
   printResult(args, grants, drawTable(["NAME", "ROLE", "SITES", "EXPIRES", "STATE"], rows));
@@ -203,6 +212,8 @@ export async function revoke(args: ParsedArguments): Promise<number> {
       )}`,
     );
   assertServerPresent(known);
+  const revoked = known.grants.filter((each) => each.name === name);
+  await recordAtDesk("grants revoked", { name, grants: revoked.map(({ id }) => id) });
   await writeFleet({
     ...known,
     grants: known.grants.map((each) => (each.name === name ? { ...each, isRevoked: true } : each)),
@@ -224,9 +235,21 @@ export async function revoke(args: ParsedArguments): Promise<number> {
       ? "All sites have confirmed it."
       : `Not confirmed yet by ${describeSites(unconfirmed)}. A site gets the revocation when it connects.`,
     ...(known.hasServer ? [COPY_SERVER] : []),
+    ...(revoked.some(({ role }) => role === "admin") ? listLeftovers(name) : []),
   ];
   printResult(args, { revoked: name, unconfirmed }, lines);
   return unconfirmed.length === 0 ? EXIT_CODE.done : EXIT_CODE.degraded;
+}
+
+/** An admin can become root on the boxes, and some of what root does is beyond a revocation. */
+function listLeftovers(name: string): readonly string[] {
+  return [
+    `The sites also revoke the tokens that ${name} has made with trivet --site. They cannot end these, so check the audit trail for grant:${name}:`,
+    "- a copy of the cluster key, a kubeconfig or an etcd certificate: run trivet --site SITE key rotate",
+    "- a token that was made over SSH: look for the maker `operator` in trivet --site SITE token list",
+    "- an SSH key: remove it from /root/.ssh/authorized_keys on each box",
+    "- a Kubernetes service account or role binding: delete it with kubectl",
+  ];
 }
 
 /**
@@ -246,13 +269,13 @@ export async function publishRevocations(broker: FleetBroker, key: KeyObject): P
     ...earlier.flatMap((each) => each.grants),
     ...grants.flatMap(({ id, isRevoked }) => (isRevoked ? id : [])),
   ]);
-  // The list's time shows a site that these have expired.
-  for (const { id, expiresMs } of grants) if (expiresMs <= signedMs) ids.delete(id);
+  // The list's time shows a site that these have expired. An admin's grant stays, because its tokens outlast it.
+  for (const { id, role, expiresMs } of grants) if (expiresMs <= signedMs && role !== "admin") ids.delete(id);
   const list = signRevocations({ fleet, signedMs, grants: [...ids] }, key);
   if (list.length > DOCUMENT_BYTES_MAX)
     throw new TrivetError(
       "too-large",
-      "The list of revoked grants is full. A grant leaves it when it expires.",
+      "The list of revoked grants is full. A grant leaves it when it expires, unless it is an admin's.",
     );
   await broker.retain(copy, list);
   return signedMs;
@@ -268,6 +291,23 @@ async function findUnconfirmed(broker: FleetBroker, signedMs: number): Promise<r
       return behind.map(([site]) => site);
     await delay(CONFIRM.pauseMs);
   }
+}
+
+/** Returns a warning for each person whose last grant is about to expire. */
+export function warnOfExpiry(grants: Fleet["grants"]): readonly string[] {
+  const byExpiry = grants.filter(isValid).toSorted((one, other) => one.expiresMs - other.expiresMs);
+  return [...new Map(byExpiry.map((each) => [each.name, describeExpiry(each)]))].flatMap(([name, expiry]) =>
+    expiry === null
+      ? []
+      : `Warning: The grant of ${name} ${expiry}. To renew it, run trivet grant create in the fleet's directory.`,
+  );
+}
+
+/** Returns null unless the grant is in its last two weeks. A grant for a short job gets a warning only in its last third. */
+function describeExpiry({ signedMs, expiresMs }: Pick<Grant, "signedMs" | "expiresMs">): string | null {
+  const leftMs = expiresMs - Date.now();
+  if (leftMs > Math.min(WARNING_MS, (expiresMs - signedMs) / 3)) return null;
+  return `expires within ${count(Math.ceil(leftMs / UNIT_MS.d), "day")}`;
 }
 
 function isValid({ isRevoked, expiresMs }: Fleet["grants"][number]): boolean {

@@ -11,6 +11,7 @@ import { formatUrl } from "../../platform/listen.ts";
 import { withoutBrackets } from "../../platform/text/text.ts";
 import { formatKeyLine } from "../../services/fleet/signature.ts";
 import { parseSiteBroker, publicPem, readBrokerCa } from "./broker/with-broker.ts";
+import { DESK_LOG } from "./directory/desk-log.ts";
 import { DOCUMENT_FILE, formatYaml } from "./directory/document-file.ts";
 import { SCHEMA_COMMENT, SCHEMA_FILE, writeEditorSchema } from "./directory/editor-schema.ts";
 import { FLEET_FILE, type Fleet, writeFleet } from "./directory/fleet-file.ts";
@@ -77,7 +78,10 @@ export async function init(args: ParsedArguments): Promise<void> {
       `This directory already has ${taken}, but no ${FLEET_FILE}. Use another directory, or remove ${taken} if an interrupted run has left that behind`,
     );
   // An operator may have written the document first.
-  const created = [...directories, ...[DOCUMENT_FILE, SCHEMA_FILE].filter((path) => !existsSync(path))];
+  const created = [
+    ...directories,
+    ...[DOCUMENT_FILE, SCHEMA_FILE, DESK_LOG].filter((path) => !existsSync(path)),
+  ];
   try {
     for (const directory of directories) await makePrivateDirectory(directory);
     const operators = [publicPem(await writeSigningKey(FLEET_KEY.defaultPath))];

@@ -17,6 +17,7 @@ import { healthOf } from "../../services/fleet/site/reported-problems.ts";
 import type { FleetBroker, PolledSite } from "./broker/fleet-broker.ts";
 import { withBroker } from "./broker/with-broker.ts";
 import { keyIdsOf, knownSite } from "./directory/fleet-file.ts";
+import { warnOfExpiry } from "./grants.ts";
 import { Resender } from "./rollout/resender.ts";
 import { describeSites } from "./rollout/site-progress.ts";
 
@@ -83,6 +84,7 @@ export async function showSites(args: ParsedArguments): Promise<number> {
     if (only === undefined)
       printResult(args, shown.map(withEntries), [...formatTable(shown), formatSummary(sites, newest)]);
     else printResult(args, sites.map(withEntries)[0], sites.flatMap(formatDetails));
+    printNote(warnOfExpiry(fleet.grants));
     await resendTo(broker, sites);
     return checkCodeOf(sites.flatMap(({ problems }) => problems));
   });

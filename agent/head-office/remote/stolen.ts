@@ -1,7 +1,6 @@
 import { readClusterKey } from "../../cli/agent-settings.ts";
-import { type ParsedArguments, printNote, printResult, UsageError } from "../../cli/command.ts";
+import { type ParsedArguments, printNote, printResult } from "../../cli/command.ts";
 import { askToType, canAsk, LOCKED_OUT } from "../../cli/confirm.ts";
-import { plainName } from "../../core/config/setting-kind.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { type FleetDocument, isSealedValue } from "../../services/fleet/document/fleet-document.ts";
@@ -13,14 +12,14 @@ import { FLEET_FILE, knownFleet, knownSite } from "../fleet/directory/fleet-file
 import { isRetiredKey, retireClusterKey, sitePaths } from "../fleet/directory/secrets.ts";
 import { replaceCredentials } from "../fleet/enrol.ts";
 import { fetchClusterKey } from "./site.ts";
+import { readTheft } from "./theft.ts";
 
 /** Disables a site's credentials, and makes new ones for its next card. It needs no answer from the site. */
 export async function stolen(args: ParsedArguments): Promise<void> {
-  const [site, boxes] = [args.operand, args.list("stolen").flatMap((names) => names.split(","))];
-  const invalid = boxes.find((name) => plainName.parse(name) === undefined);
-  if (invalid !== undefined)
-    throw new UsageError(`${JSON.stringify(invalid)} is not the name of a box: ${plainName.allowed}`);
+  const site = args.operand;
   knownSite(knownFleet(), site);
+  const { theft, staying } = await readTheft(args, site);
+  const [since, kept] = [new Date(theft.sinceMs).toISOString(), staying.join(", ") || "no box"];
   // The flags describe the site's connection to the broker, not the operator's.
   const noFlags = { ...args, has: () => false, text: () => undefined };
   const published = await readBroker(noFlags, site);
@@ -29,17 +28,22 @@ export async function stolen(args: ParsedArguments): Promise<void> {
   if (warning) printNote(`Warning: ${warning}`);
   if (canAsk(args))
     await askToType(
-      `Site ${site} will be offline until a box with a new card is plugged in.`,
+      `Site ${site} will be offline until a box with a new card is plugged in. Besides that box, it will keep only ${kept}.`,
       "site id",
       site,
     );
-  const { file, passwordFile, steps } = await replaceCredentials(args, site, boxes);
+  const { file, passwordFile, steps } = await replaceCredentials(args, site, theft);
   await retireClusterKey(site);
   const sealed = published && listSealed(published.documents, site);
   const lines = [
     `Site ${site} has a new key and a new password. It keeps selling, but is offline until it gets them. Next steps:`,
     ...steps,
-    `- Prepare a card with trivet card BOOT-PARTITION --site ${site}, and have its box plugged in. The site then removes ${boxes.join(" and ")}, changes its cluster key, and reconnects.`,
+    `- The collector now sets aside what has arrived from the site since ${since}. If it runs on another machine, copy ${FLEET_FILE} there.`,
+    "- If the site has Wi-Fi, change its password, which was on the card.",
+    `- Prepare a card with trivet card BOOT-PARTITION --site ${site}, and have its box plugged in. The site then keeps only that box and ${kept}. It changes its cluster key, and reconnects.`,
+    theft.tokenRevision === null
+      ? `- Then run trivet --site ${site} token list. Revoke any token that you do not know, and if there was one, run trivet key rotate there.`
+      : `- The site also revokes the tokens that were made since ${since}. Create the real ones again.`,
     "- Once it has reconnected, prepare its spare cards again.",
     ...(sealed === null
       ? [
@@ -52,7 +56,7 @@ export async function stolen(args: ParsedArguments): Promise<void> {
         : ["No published value is sealed for this site."]),
     ...(sealed ?? []).map((place) => `    ${place}`),
   ];
-  printResult(args, { site, stolen: boxes, file, passwordFile, sealed }, lines);
+  printResult(args, { site, ...theft, file, passwordFile, sealed }, lines);
 }
 
 /**

@@ -22,8 +22,8 @@ import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { withBroker, withBrokerLogin } from "../fleet/broker/with-broker.ts";
 import { FLEET_FILE, knownFleet } from "../fleet/directory/fleet-file.ts";
 import { SECRETS } from "../fleet/directory/secrets.ts";
-import { usersOf } from "../fleet/directory/server.ts";
-import { type Person, readPerson } from "../fleet/grants.ts";
+import { type Person, readPerson, warnOfExpiry } from "../fleet/grants.ts";
+import { usersOf } from "../gate/user-name.ts";
 
 const TUNNEL_ID_BYTES = 8;
 const [USER_WAIT_MS, USER_RETRY_MS] = [60_000, 200];
@@ -34,13 +34,14 @@ export async function withTunnels<T>(
   act: (client: TunnelClient) => Promise<T>,
 ): Promise<T> {
   const person = readPerson(knownFleet());
+  printNote(warnOfExpiry([person.grant]));
   const run = (broker: FleetBroker): Promise<T> => {
     const scope = new Scope(clock, (error) => printNote(`trivet: ${messageOf(error)}`));
     return act(new TunnelClient(broker, person, scope)).finally(() => scope.close());
   };
   const { password, grant } = person;
   if (password === null) return withBroker(args, run);
-  const { user, lock } = await takeUser(grant.name);
+  const { user, lock } = await takeUser(usersOf(grant));
   return withBrokerLogin(() => ({ user, password }), args, run)
     .catch((cause: unknown) => {
       if (!isTrivetError(cause, "broker-unreachable") || !/not authorized/i.test(cause.message)) throw cause;
@@ -51,10 +52,10 @@ export async function withTunnels<T>(
 }
 
 /** Resolves with one of the person's broker users that no other command in this directory is using. */
-function takeUser(person: string) {
+function takeUser(users: readonly string[]) {
   const endMs = clock.nowMs() + USER_WAIT_MS;
   return retry({ clock }, USER_RETRY_MS, async () => {
-    for (const [nth, user] of usersOf(person).entries()) {
+    for (const [nth, user] of users.entries()) {
       try {
         return {
           user,
@@ -67,7 +68,7 @@ function takeUser(person: string) {
     if (clock.nowMs() < endMs) return AGAIN;
     throw new TrivetError(
       "command-failed",
-      `${usersOf(person).length} other commands are connected to sites. Stop one of them.`,
+      `${users.length} other commands are connected to sites. Stop one of them.`,
     );
   });
 }

@@ -31,6 +31,8 @@ import { WriteQueue } from "./write-queue.ts";
 const STOP_MS = 1_000;
 /** For the rate limit, a wrong password counts as this many packets. By default, one address can then guess four times a second. */
 const GUESS_COST = 450;
+/** The names are part of this box's presence, which must stay small. */
+const GUESSED_SHOWN = 3;
 
 export interface DeviceBrokerOptions
   extends Pick<Context, "scope" | "clock" | "logger">,
@@ -92,7 +94,7 @@ export class DeviceBroker implements Service {
     this.#options = { ...options, scope: scope.child() };
     this.#quotas = new Quotas(options);
     this.#forbidden = new ForbiddenTopics(options);
-    this.#logins = new Logins(access);
+    this.#logins = new Logins(access, clock);
     this.#warnings = new RateLimiter(clock, { burst: 10, intervalMs: 60_000 });
     this.#startedMs = clock.nowMs();
     this.#parts = this.#assemble();
@@ -113,7 +115,14 @@ export class DeviceBroker implements Service {
   }
 
   get #announced(): BrokerPresence {
-    return { ...this.#parts.own, problems: this.#quotas.problems, forbidden: this.#forbidden.problems };
+    const guessed = this.#logins.guesses.attacked
+      .slice(0, GUESSED_SHOWN)
+      .map((name) => `The limit for wrong passwords was reached for ${name}. Someone may be guessing it.`);
+    return {
+      ...this.#parts.own,
+      problems: [...this.#quotas.problems, ...guessed],
+      forbidden: this.#forbidden.problems,
+    };
   }
 
   status(): DevicesReport {

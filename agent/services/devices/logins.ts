@@ -13,8 +13,10 @@ import {
 import { matchesPassword } from "../../core/security/passwords.ts";
 import type { Account } from "../../core/store/data/stream.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { matchesTopic } from "../../platform/text/topic-filter.ts";
 import { unlessInvalid } from "../../platform/trivet-error.ts";
+import { Guesses } from "./guesses.ts";
 import { demand } from "./protocol.ts";
 
 const VERIFIED_MAX = 1_000;
@@ -67,8 +69,11 @@ export class Logins {
   /** The last check that each address has queued. Only its first waits for `#hashing`, so that one address cannot keep the others out. */
   readonly #queued = new Map<string, Promise<unknown>>();
 
-  constructor(access: AccessTokens) {
+  readonly guesses: Guesses;
+
+  constructor(access: AccessTokens, clock: Clock) {
     this.#access = access;
+    this.guesses = new Guesses(clock);
   }
 
   /** Rejects with an `MqttError` if access is denied, and with `busy` until this node has loaded the tokens. */
@@ -105,13 +110,25 @@ export class Logins {
   async #find(login: Login, password: Buffer): Promise<RecordedAccess | null> {
     if (parseTokenName(password.toString())) return this.#access.find(password.toString());
     for (const token of this.#access.named(login.user ?? ""))
-      if (isPasswordHash(token.hash) && (await this.#matches(token.hash, password, login))) return token;
+      if (isPasswordHash(token.hash) && (await this.#matches(token, password, login))) return token;
     return null;
   }
 
-  async #matches(hash: string, password: Buffer, { address, signal }: Login): Promise<boolean> {
+  async #matches(
+    { name, hash }: RecordedAccess,
+    password: Buffer,
+    { address, signal }: Login,
+  ): Promise<boolean> {
+    const demandTurn = (): void =>
+      demand(
+        this.guesses.allows(name, address),
+        "busy",
+        "Too many wrong passwords for this name. Try again later.",
+      );
+    demandTurn();
     const fast = createHmac("sha256", this.#key).update(password).digest("hex");
     const verify = async (): Promise<void> => {
+      demandTurn();
       if (this.#verified.has(hash) || signal.aborted || !(await matchesPassword(hash, password))) return;
       this.#verified.set(hash, fast);
     };
@@ -121,6 +138,10 @@ export class Logins {
       this.#queued.set(address, check);
       await check.finally(() => this.#queued.get(address) === check && this.#queued.delete(address));
     }
-    return isSameSecret(this.#verified.get(hash) ?? "", fast);
+    // Other guesses may have used up the limit during the slow hash.
+    demandTurn();
+    const isRight = isSameSecret(this.#verified.get(hash) ?? "", fast);
+    this.guesses.count(name, address, isRight);
+    return isRight;
   }
 }

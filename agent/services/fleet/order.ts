@@ -1,13 +1,24 @@
 import type { KeyObject } from "node:crypto";
 import * as v from "valibot";
-import { object, type Parsed, parse } from "../../core/config/schema.ts";
+import { integer, object, type Parsed, parse } from "../../core/config/schema.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { idOfKey, openJson, signJson } from "./signature.ts";
 
+/** What a site was before a theft. A thief can forge the site's reports, so this comes from one that head office had received earlier. */
+const THEFT = object({
+  /** The Unix time in milliseconds from which the thief may have had the key. */
+  sinceMs: integer(0),
+  /** The ids of the nodes that stay. A list of those to remove would miss a thief who has joined under a new identity. */
+  staying: v.array(v.string()),
+  /** See `FleetReport.tokenRevision`. Tokens with a higher revision are revoked. Null if it is unknown. */
+  tokenRevision: v.nullable(integer(0)),
+});
+export type Theft = Parsed<typeof THEFT>;
+
 const REPLACED_KEY = object({
   keyId: v.string(),
-  /** The names of the boxes that were stolen with this key on them. */
-  stolen: v.array(v.string()),
+  /** Absent if no box or card was stolen with this key on it. */
+  theft: v.exactOptional(THEFT),
 });
 export type ReplacedKey = Parsed<typeof REPLACED_KEY>;
 
@@ -40,15 +51,15 @@ interface Credentials {
 }
 
 /**
- * Returns the boxes that a site must remove before it replaces its `present` credentials with `next`, or null if `next` has no order to
+ * Returns the thefts that a site must undo before it replaces its `present` credentials with `next`, or null if `next` has no order to
  * replace them. Throws as `openOrder` does.
  */
-export function findStolenBoxes(present: Credentials, next: Credentials): readonly string[] | null {
+export function findThefts(present: Credentials, next: Credentials): readonly Theft[] | null {
   if (next.order === undefined || present.grantKey === undefined || next.identity.equals(present.identity))
     return null;
   const { keyId, replaced } = openOrder(next.order, present.grantKey);
   const nth = replaced.findIndex((each) => each.keyId === idOfKey(present.identity));
   return nth >= 0 && keyId === idOfKey(next.identity)
-    ? replaced.slice(nth).flatMap(({ stolen }) => stolen)
+    ? replaced.slice(nth).flatMap(({ theft }) => theft ?? [])
     : null;
 }

@@ -33,6 +33,12 @@ const CHECKS = {
   ),
 };
 
+const MAKER = optional(
+  text(
+    "Who has made the token, as the audit trail names them. Absent if the site has, or a fleet's document.",
+  ),
+);
+
 export const STATUS_OPERATIONS: readonly Operation[] = [
   {
     route: "GET /status",
@@ -307,12 +313,13 @@ export const KEY_OPERATIONS: readonly Operation[] = [
       shape("", {
         tokens: list(
           "The tokens, including those that the fleet's documents define.",
-          object<Omit<RecordedAccess, "hash">>("", {
+          object<Omit<RecordedAccess, "hash" | "maker"> & { readonly maker?: string }>("", {
             name: TOKEN_NAME,
             role: TOKEN_ROLE,
             topics: optional(texts("The MQTT topic filters to which the token is limited.")),
             expiresMs: optional(integer("When the token expires, in milliseconds since 1970.")),
             share: optional(integer("The token's percentage of each MQTT limit.")),
+            maker: MAKER,
           }),
         ),
       }),
@@ -376,6 +383,7 @@ export const KEY_OPERATIONS: readonly Operation[] = [
                 "When the token expires, in milliseconds since 1970. It is null until a leader has seen the token.",
               ),
             ),
+            maker: MAKER,
           }),
         ),
       }),
@@ -414,6 +422,18 @@ export const KEY_OPERATIONS: readonly Operation[] = [
     id: "rotateClusterKey",
     description: "Starts a rotation of the cluster key. `cluster.keys` in `/status` shows its progress.",
     response: json(shape("", { replacing: integer("The number of the key that will be replaced.") })),
+  },
+  {
+    route: "POST /cluster/certificates",
+    role: "admin",
+    id: "recordCertificate",
+    description:
+      "Records in the audit trail that root has issued a kubeconfig or a client certificate for etcd. It changes nothing else.",
+    parameters: {
+      name: text("The name in the certificate."),
+      role: text("The role of the kubeconfig, or `etcd`."),
+    },
+    response: json(shape("", { recorded: boolean("Always true.") })),
   },
 ];
 

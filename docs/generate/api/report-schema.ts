@@ -78,6 +78,9 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
   ),
   cluster: text("The first 8 digits of the cluster's id. They change when the site is recovered or rebuilt."),
   clusterKey: text("The id of the site's cluster key. The id does not reveal the key."),
+  tokenRevision: integer(
+    "The highest revision of the site's access tokens, or 0. It rises when a token is created.",
+  ),
   health: oneOf("The worst severity among `problems`, as a word.", keysOf(HEALTHS)),
   problems: list(
     "The site's problems, worst first, without their remedies. The list has at most 30 entries.",
@@ -87,7 +90,7 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
   boxes: list(
     "The site's boxes, including unreachable ones, sorted by name. The list has at most 20 entries.",
     object<BoxReport>("", {
-      id: text("The first 8 digits of the box's node id."),
+      id: text("The box's node id."),
       name: text("The box's name."),
       isVoter: boolean("True if the box is a voter."),
       agent: nullable(text("The version of the box's agent, or null if the box is unreachable.")),

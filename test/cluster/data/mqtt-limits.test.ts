@@ -1,5 +1,6 @@
 import { once } from "node:events";
 import { connect } from "node:net";
+import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import { generate, type IConnectPacket, type Packet } from "mqtt-packet";
 import { t } from "tap";
@@ -9,7 +10,7 @@ import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 
-const QUOTA_EXCEEDED = 0x97;
+const [BAD_PASSWORD, QUOTA_EXCEEDED] = [0x86, 0x97];
 
 t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
   const [port = 0] = await freePorts(1);
@@ -27,6 +28,35 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
       client.publish("a", "", { properties: { userProperties: { name: new Array(count).fill("value") } } });
     t.match(await publish(5_000), { cmd: "puback" });
     t.match(await publish(5_001), { cmd: "disconnect", reasonCode: QUOTA_EXCEEDED });
+  });
+
+  await t.test("200 addresses cannot guess a password quickly, or lock the real devices out", async (t) => {
+    const file = join(t.testdir({ password: "correct horse" }), "password");
+    await operate(agent, "token", "create", "plug", "--topics", "plug/#", "--password-file", file);
+    const logIn = async (localAddress: string, password: string) => {
+      const login = { protocolVersion: 5, username: "plug", password: Buffer.from(password) } as const;
+      const [client, answer] = await RawClient.connect({ port, localAddress }, login);
+      client.socket.destroy();
+      return Object(answer).reasonCode;
+    };
+    t.equal(await logIn("127.6.1.1", "correct horse"), 0);
+    const [answers, startMs] = [[], performance.now()] as [number[], number];
+    for (let round = 0; round < 5; round++)
+      answers.push(
+        ...(await Promise.all(
+          Array.from({ length: 200 }, (_, nth) => logIn(`127.6.0.${1 + nth}`, `guess ${round}`)),
+        )),
+      );
+    const checked = answers.filter((code) => code === BAD_PASSWORD).length;
+    t.ok(
+      checked <= 200 + 21 + (performance.now() - startMs) / 6_000,
+      `${checked} of 1,000 guesses were checked`,
+    );
+    t.equal(await logIn("127.6.1.1", "correct horse"), 0, "a known device");
+    t.equal(await logIn("127.6.1.2", "correct horse"), 0, "a new one");
+    await agent.untilStatus("status warns", ({ problems }) =>
+      problems.some(({ text }) => /wrong passwords.* plug\b/.test(text)),
+    );
   });
 
   await t.test("the limit on unreleased QoS 2 messages does not apply to QoS 1", async (t) => {

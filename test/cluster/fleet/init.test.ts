@@ -10,6 +10,7 @@ import { load } from "js-yaml";
 import { connectAsync } from "mqtt";
 import { type Test, t } from "tap";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import { FleetServer } from "../../harness/fleet/fleet-server.ts";
 import { LocalSite, WAIT_MS } from "../../harness/fleet/local-site.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
@@ -130,9 +131,9 @@ t.test(
     const { trivet, path, read } = office;
     await trivet("fleet", "init", "shop", "--host", newHost());
     const { broker: url, updates, authorities: ca } = JSON.parse(await read("fleet.json"));
-    // Started by root, both servers would change to a user who cannot read the directory.
-    await appendFile(path("server/mosquitto.conf"), "user root\n");
-    const mosquitto = serve(t, cwd, "mosquitto", "-c", "mosquitto.conf");
+    const server = await FleetServer.start(path("server"));
+    t.teardown(() => server.stop());
+    // Started by root, nginx would change to a user who cannot read the directory.
     const nginxFlags = [
       "-e",
       "stderr",
@@ -157,7 +158,7 @@ t.test(
     await until("nginx listens", DEADLINE_MS, () => statusOf(updates, ca).catch(() => null));
 
     await trivet("site", "create", "0421");
-    mosquitto.kill("SIGHUP");
+    await server.reload();
     const site = await LocalSite.start(t, office, 1, ["--site-file", path("secrets/0421.site")]);
     await until(
       "the site reports",
@@ -223,7 +224,7 @@ t.test(
       await trivet("site", "create", "0007", "0008");
       const [old, other] = [await passwordOf("0007"), await passwordOf("0008")];
       t.match(await trivet("site", "rekey", "0007"), { code: 0 });
-      mosquitto.kill("SIGHUP");
+      await server.reload();
       const password = await passwordOf("0007");
       await until(
         "the new password works",

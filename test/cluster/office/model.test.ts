@@ -234,7 +234,7 @@ class Walk {
   }
 
   async #killBroker(): Promise<void> {
-    await this.#company.office.restartBroker();
+    await this.#company.office.server.restart();
     // A running site would wait for up to a minute before it reconnects.
     await this.#killSite();
   }

@@ -139,6 +139,8 @@ t.test("an operator works at remote sites", async (t) => {
       code: 1,
       stderr: /ssh needs the admin role/,
     });
+    await ana.run("--site 0421 sql", "SELECT 'ana was here'");
+    await ana.run("--site 0421 backup copy.db");
     t.match(await office.try("grant create ana"), { code: 2, stderr: /the key of bo.*--key/ });
     t.match(await ana.try("grant revoke bo"), { code: 2, stderr: /no secrets\/fleet.key/ });
 
@@ -163,8 +165,9 @@ t.test("an operator works at remote sites", async (t) => {
   });
 
   await t.test("grants and access tokens expire", async (t) => {
-    const cy = await office.hire("cy", "--days 1s");
-    await cy.until("--site 0421 status", /The grant of cy expired at .* Renew it/);
+    const cy = await office.hire("cy", "--days 15s");
+    await cy.until("--site 0421 status", /Warning: The grant of cy expires within 1 day\. To renew/);
+    await cy.until("--site 0421 status", /The grant of cy has expired/);
     t.match(await office.run("grant create bo"), /bo is admin at all sites/, "a renewal keeps the terms");
     t.notMatch(await office.read("server/mosquitto.passwd"), /^cy@/m);
     await office.reloadBroker();
@@ -176,6 +179,28 @@ t.test("an operator works at remote sites", async (t) => {
     await until("the token is refused", DEADLINE_MS, async () => (await use()).code === 1 || null);
   });
 
+  await t.test("a revoked admin's tokens end, and so do the tokens that those have made", async (t) => {
+    const di = await office.hire("di", "--role admin --sites 0421");
+    const first = (await di.run("--site 0421 token create first --role admin")).trim();
+    const use = (token: string, line: string) =>
+      runTrivet([...line.split(" "), "--api", boxes[0].url], { env: { TRIVET_API_TOKEN: token } });
+    const second = (await use(first, "token create second --role admin")).stdout.trim();
+    await di.run("--site 0421 token create --join");
+    await writeFile(office.path("plug.password"), "correct horse");
+    await office.run("--site 0421 token create plugs --topics plug/# --password-file plug.password");
+    t.match(
+      await office.run("--site 0421 token list"),
+      /^first .* grant:di\n.*^second .* token:first\n.* join, .* grant:di$/ms,
+    );
+    t.match(await office.try("grant revoke di"), { stdout: /cannot end these.*cluster key.*SSH key/s });
+    await office.until("--site 0421 token list", /^(?!.*(?:first|second|join)).*^plugs .* grant:bo$/ms);
+    for (const token of [first, second]) t.match(await use(token, "token list"), { code: 1 });
+    t.match(
+      await office.read("audit.jsonl"),
+      /"user":"bo".*"event":"grant created".*"name":"di","sites":\["0421"\],"role":"admin".*"grants revoked","name":"di"/s,
+    );
+  });
+
   await t.test("head office has the audit trail", async (t) => {
     const wanted = [
       { event: "document applied", document: "site" },
@@ -183,11 +208,17 @@ t.test("an operator works at remote sites", async (t) => {
       { event: "tunnel ended", who: "grant:ana", reason: "The grant of ana has been revoked." },
       { event: "request accepted", who: "grant:bo", from: "tunnel", what: "POST /boot" },
       { event: "login rejected", service: "tunnel", who: "grant:ana" },
+      { event: "request ended", who: "grant:ana", sql: `["SELECT 'ana was here'"]`, status: 200 },
+      { event: "request accepted", who: "grant:ana", what: "GET /db/backup" },
+      { event: "request refused", who: "grant:ana", what: "POST /cluster/access?name=x&role=reader" },
+      { event: "request accepted", what: "POST /cluster/access?name=plugs&role=reader&topics=plug%2F%23" },
+      { event: "token revoked", name: "second", maker: "token:first" },
     ];
     for (const fields of wanted) {
       const matches = ({ topic, body }: ReturnType<typeof collected>[number]) =>
         topic === "$audit" && Object.entries(fields).every(([name, value]) => body[name] === value);
       t.ok(await until(JSON.stringify(fields), WAIT_MS, async () => collected().find(matches) ?? null));
     }
+    t.notMatch(JSON.stringify(collected()), /scrypt/, "no reader sees a password's hash");
   });
 });

@@ -27,6 +27,9 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
     return box;
   };
   const step = async (name: string, body: (t: Test) => Promise<void>) => t.passing() && t.test(name, body);
+  // This collector writes lines, and so has no earlier report from which to take the boxes that stay.
+  const keeping = async (...kept: readonly AgentProcess[]) =>
+    `--since 1h --keep ${(await Promise.all(kept.map((box) => box.status()))).map(({ node }) => node.id)}`;
   const spare = await office.prepareBox("0421", "spare-1");
 
   await step("a spare card from the depot replaces a dead box", async (t) => {
@@ -121,7 +124,7 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
       stolen.start();
       t.teardown(() => stolen.kill());
 
-      t.match(await office.try("site rekey 0421 --stolen till-2"), {
+      t.match(await office.try(`site rekey 0421 --stolen till-2 ${await keeping(one, spare)}`), {
         code: 0,
         stdout: /^ +apps\/till\/pin in the site's document$/m,
         stderr: /locks out:\n- spare cards/,
@@ -176,7 +179,9 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
     );
     await Promise.all([spare.kill(), fourth.kill()]);
     await office.until("--site 0421 recover", /add --yes/);
-    t.notMatch(await office.try("site rekey 0421 --stolen spare-1,till-2"), { stderr: /Warning/ });
+    t.notMatch(await office.try(`site rekey 0421 --stolen spare-1,till-2 ${await keeping(one)}`), {
+      stderr: /Warning/,
+    });
     await office.reloadBroker();
     const fifth = plugIn(await office.prepareBox("0421", "till-5"));
     await office.until("--site 0421 recover --yes", /^Recovered/);

@@ -1,20 +1,19 @@
-import { type ChildProcess, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
 import { openSync, readFileSync } from "node:fs";
 import { appendFile, cp, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { createInterface } from "node:readline";
 import { setTimeout as delay } from "node:timers/promises";
 import type { Test } from "tap";
 import { KILL_WITH_PARENT } from "../agent-place.ts";
 import { AgentProcess } from "../agent-process.ts";
 import { BUNDLE } from "../bundle.ts";
 import { freePorts } from "../free-ports.ts";
-import { pathOf } from "../programs.ts";
 import { type Outcome, runTrivet, startTrivet } from "../run-trivet.ts";
 import { DEADLINE_MS, until } from "../until.ts";
+import { FleetServer } from "./fleet-server.ts";
 
 /** A site that has lost the broker reconnects after a random delay of up to a minute. */
 export const WAIT_MS = 2 * DEADLINE_MS;
@@ -74,20 +73,19 @@ export class Desk {
   }
 }
 
-/** The desk of the fleet `shop`, with Mosquitto running on the files that `fleet init` has written. */
+/** The desk of the fleet `shop`, with its broker running on the files that `fleet init` has written. */
 export class Office extends Desk {
   readonly #boxes: AgentProcess[] = [];
   /** The brokers of each site's boxes, which stand in for multicast DNS. */
   readonly #peers = new Map<string, string[]>();
-  readonly #lines: string[] = [];
-  #mosquitto: ChildProcess | null = null;
+  #server: FleetServer | null = null;
 
   /** `sites` may end with flags for `site create`. */
   static async open(t: Pick<Test, "teardown">, ...sites: readonly string[]): Promise<Office> {
     const office = new Office(await mkdtemp(join(tmpdir(), "trivet-office-")));
     t.teardown(async () => {
       await Promise.all(office.#boxes.filter(({ isRunning }) => isRunning).map((box) => box.kill()));
-      office.#mosquitto?.kill("SIGKILL");
+      await office.#server?.stop();
       await rm(office.directory, { recursive: true, force: true, maxRetries: 10 });
     });
     // The server's ports are fixed, so each test gets a loopback address of its own.
@@ -95,36 +93,17 @@ export class Office extends Desk {
       `fleet init shop --host 127.${randomInt(100, 200)}.${randomInt(256)}.${randomInt(1, 255)}`,
     );
     await office.run("site create", ...sites);
-    // Started by root, Mosquitto would change to a user who cannot read the directory.
-    await appendFile(office.path("server/mosquitto.conf"), "user root\n");
-    await office.restartBroker();
+    office.#server = await FleetServer.start(office.path("server"));
     return office;
   }
 
-  /** Starts Mosquitto. If it is running, kills it first. */
-  async restartBroker(): Promise<void> {
-    if (this.#mosquitto?.kill("SIGKILL")) await once(this.#mosquitto, "exit");
-    const known = this.#lines.length;
-    const [program = "", ...args] = [...KILL_WITH_PARENT, pathOf("mosquitto"), "-c", "mosquitto.conf"];
-    const mosquitto = spawn(program, args, { cwd: this.path("server"), stdio: ["ignore", "ignore", "pipe"] });
-    this.#mosquitto = mosquitto;
-    createInterface({ input: mosquitto.stderr }).on("line", (line) => this.#lines.push(line));
-    await until(
-      "Mosquitto listens",
-      DEADLINE_MS,
-      async () => this.#lines.slice(known).some((line) => / running$/.test(line)) || null,
-    );
+  get server(): FleetServer {
+    if (this.#server === null) throw new Error("the office is not open yet");
+    return this.#server;
   }
 
-  /** Does what `trivet-broker-reload.service` does after a password has changed. */
-  async reloadBroker(): Promise<void> {
-    const known = this.#lines.length;
-    this.#mosquitto?.kill("SIGHUP");
-    await until(
-      "Mosquitto reloads",
-      DEADLINE_MS,
-      async () => this.#lines.slice(known).some((line) => line.includes("Reloading")) || null,
-    );
+  reloadBroker(): Promise<void> {
+    return this.server.reload();
   }
 
   /** Puts the site's next boxes on another network, where they do not find its earlier ones. */

@@ -19,6 +19,7 @@ export function withoutRemoteAccess() {
       keyMismatches: () => [],
     },
     directory: new MemoryDirectory(),
+    access: { revision: 0, list: none, revoke: none, revokeGrants: () => undefined },
     clusterNodes: { list: async () => [] },
     membership: {} as FleetSiteOptions["membership"],
     remoteAccess: "off",

@@ -5,7 +5,16 @@ import type { BoxReport, FleetReport } from "../../../agent/services/fleet/site/
 export const SAMPLE_REPORT: FleetReport = {
   ...{ site: "0421", at: 1_798_100_060, state: "applied", health: "ok", problems: [], etag: "", trusts: [] },
   ...{ seen: { fleet: null, site: null }, revokedMs: 0, cluster: "", clusterKey: "0".repeat(16) },
-  ...{ nodes: 3, boxes: [], voters: 3, tolerates: 1, agent: "0.1.0", failed: 0, software: {} },
+  ...{
+    tokenRevision: 0,
+    nodes: 3,
+    boxes: [],
+    voters: 3,
+    tolerates: 1,
+    agent: "0.1.0",
+    failed: 0,
+    software: {},
+  },
 };
 
 export function sampleBox(name: string): BoxReport {

@@ -125,7 +125,7 @@ t.test("Router denies a method that has no role", async (t) => {
     target,
     parameters: new QueryString(""),
     listener: "loopback",
-    admit: () => undefined,
+    admit: () => ({ who: "operator", role: "admin" }) as const,
   } as const;
   t.match(await router.dispatch(request), { status: 405 });
 });

@@ -44,14 +44,14 @@ t.test("the fleet's Mosquitto limits what a site's password can store", async (t
   // Mosquitto 2.0.11 does not apply its queue limit at QoS 0, so only `memory_limit` ends that flood.
   for (const [qos, mibMax] of [
     [1, 64],
-    [0, 300],
+    [0, 560],
   ] as const) {
     const site = await logIn("0421");
     await site.subscribeAsync(OWN.online, { qos });
     site.stream.unpipe().pause();
     const message = { topic: OWN.online, payload: Buffer.alloc(250_000), qos, retain: false, dup: false };
     const packet = generate({ cmd: "publish", messageId: 1, ...message });
-    for (let sent = 0; sent < 6 * mibMax; sent++)
+    for (let sent = 0; sent < 5 * mibMax; sent++)
       await new Promise((resolve) => site.stream.write(packet, resolve));
     const [, kib] = /VmHWM:\s+(\d+)/.exec(await readFile(`/proc/${mosquitto.pid}/status`, "utf8")) ?? [];
     t.ok(

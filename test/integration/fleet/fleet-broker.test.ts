@@ -8,21 +8,14 @@ import type { Fleet } from "../../../agent/head-office/fleet/directory/fleet-fil
 import { signDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { signJson } from "../../../agent/services/fleet/signature.ts";
 import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { SAMPLE_REPORT } from "../../harness/fleet/sample-report.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const accessTo = (broker: string) => ({ broker, authorities: null, certificate: null, proxy: null });
-const GOOD = {
-  state: "applied",
-  seen: { fleet: 1, site: null },
-  health: "ok",
-  problems: [],
-  trusts: [],
-  software: {},
-  boxes: [],
-};
+const GOOD = SAMPLE_REPORT;
 
 t.test("documents() misses none on a slow connection, because publish would overwrite it", async (t) => {
   const [port = 0] = await freePorts(1);

@@ -1,6 +1,7 @@
 import { chmod, mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
 import fc from "fast-check";
 import { t } from "tap";
 import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
@@ -8,6 +9,7 @@ import { openPostgres } from "../../../agent/head-office/database/postgres.ts";
 import { openSqliteFile } from "../../../agent/head-office/database/sqlite-file.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import type { Batch, Receipt } from "../../../agent/services/fleet/private-message.ts";
+import { changesOf } from "../../harness/fleet/thief.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { Postgres } from "../../harness/postgres.ts";
 
@@ -22,6 +24,8 @@ const databases = {
   SQLite: await openSqliteFile(join(directory, "office.db")),
 };
 
+const USUAL = { timeline: "a", ancestors: [], previous: null, isPartial: false, backlog: 0, keepPurged: [] };
+const FIRST_KEY = { keyId: "first", replaced: [] };
 const reset = (...names: readonly string[]) => ({
   op: "reset",
   columns: names.map((name) => ({ name, type: "INTEGER" })),
@@ -46,16 +50,12 @@ for (const [engine, database] of Object.entries(databases))
           ...{ id: ++last, at: Number.MAX_SAFE_INTEGER, topic: `$rows/${table}` },
           text: typeof payload === "string" ? payload : JSON.stringify(payload),
         }));
-        const usual = {
-          timeline: "a",
-          ancestors: [],
-          previous: null,
-          isPartial: false,
-          backlog: 0,
-          keepPurged: [],
-        };
-        return (await store.store([{ site, batch: { ...usual, ...header, last, messages, ...more } }]))
-          .receipts[0];
+        const batch = { ...USUAL, ...header, last, messages, ...more };
+        // The shortest slice interrupts the work wherever that is possible.
+        for (;;) {
+          const [outcome] = (await store.store([{ site, keys: FIRST_KEY, batch }], 0)).outcomes;
+          if (outcome?.receipt) return outcome.receipt;
+        }
       };
     };
 
@@ -378,10 +378,95 @@ for (const [engine, database] of Object.entries(databases))
           await store.requestCheck("fuzz", "fuzz").catch(() => undefined);
         },
       );
+      const dump = () =>
+        rows(
+          "SELECT id, cents, purged_at, gone_at, _odd, _key, _born, _exact, _changed, _events FROM fuzz ORDER BY _born",
+        );
+      const honest = [
+        reset("id", "cents"),
+        { op: "complete", since: 1, rows: 0 },
+        put("insert", 1, 5),
+        put("insert", 2, 7),
+        { op: "delete", key: { id: 1 } },
+      ];
+      await sites[0]?.("fuzz", honest, { keepPurged: ["fuzz"] });
+      await delay(2);
+      const [before, sinceMs] = [await dump(), Date.now()];
       await t.resolves(
         fc.assert(property, { numRuns: parameter("RUNS", 150), seed: SEED, endOnFailure: true }),
       );
+      t.strictNotSame(await dump(), before);
+      const theft = { sinceMs, staying: [], tokenRevision: null };
+      await store.replaceKey("fuzz", { keyId: "second", replaced: [{ keyId: "first", theft }] });
+      t.strictSame(await dump(), before, "and all of that can be undone");
+      t.strictSame(await rows("SELECT count(*) FROM trivet_message WHERE site = 'fuzz'"), ["5"]);
+      await t.rejects(
+        siteOf("fuzz")("fuzz", []),
+        /newer key/,
+        "also if another collector still has the old key",
+      );
     });
+
+    await t.test("a change to all of a site's rows goes on over several slices", async (t) => {
+      const many = Array.from({ length: 4_500 }, (_, id) => put("insert", id, 1));
+      const added = { op: "add column", column: { name: "vat", type: "INT" }, value: 2 };
+      const total = () => rows("SELECT sum(vat), count(purged_at), count(gone_at) FROM large");
+      const batch = {
+        ...USUAL,
+        ...changesOf("large", 1, [reset("id", "cents"), { op: "complete", since: 1, rows: 0 }, ...many]),
+      };
+      await store.store([{ site: "large", keys: FIRST_KEY, batch }], 60_000);
+      const slices = async (more: Partial<Batch>): Promise<number> => {
+        const next = [
+          { site: "large", keys: FIRST_KEY, batch: { ...batch, keepPurged: ["large"], ...more } },
+        ];
+        for (let count = 1; ; count++) if ((await store.store(next, 0)).outcomes[0]?.receipt) return count;
+      };
+      t.ok((await slices(changesOf("large", 5_000, [added]))) >= 3);
+      t.strictSame(await total(), ["9000 0 0"]);
+      t.ok(
+        (await slices(
+          changesOf("large", 5_001, [reset("id", "cents"), { op: "complete", since: 5_001, rows: 0 }]),
+        )) >= 3,
+      );
+      t.strictSame(await total(), ["9000 4500 0"]);
+      t.ok(
+        (await slices({
+          timeline: "b",
+          ancestors: [{ timeline: "a", id: 102 }],
+          ...changesOf("large", 1, [reset("id", "cents")]),
+        })) >= 3,
+      );
+      t.strictSame(await total(), ["9000 4400 4400"]);
+    });
+
+    await t.test(
+      "what the old key has claimed does not suppress the new key, even if nobody knows of a theft",
+      async (t) => {
+        const send = (site: string, keyId: string, more: Partial<Batch> & Pick<Batch, "last">) =>
+          store.store(
+            [{ site, keys: { keyId, replaced: [] }, batch: { ...USUAL, messages: [], ...more } }],
+            60_000,
+          );
+        const [first, second] = [
+          changesOf("sale", 1, [put("insert", 1, 5)]),
+          changesOf("sale", 2, [put("insert", 2, 5)]),
+        ];
+        const previous = { timeline: "a", id: 1 };
+        for (const [site, claim] of [
+          ["jumped", { last: 2 ** 40 - 1 }],
+          ["unconfirmed", second],
+        ] as const) {
+          for (const batch of [first, claim]) await send(site, "old", batch);
+          await send(site, "new", { ...second, previous });
+          t.strictSame(
+            await rows(`SELECT id FROM trivet_message WHERE site = '${site}' ORDER BY id`),
+            ["1", "2"],
+            site,
+          );
+        }
+      },
+    );
 
     await t.test("a database serves one fleet", async (t) => {
       await t.rejects(new OfficeStore(database, "towers", systemClock).store([]), {

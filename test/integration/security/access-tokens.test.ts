@@ -18,7 +18,9 @@ t.test("AccessTokens knows the valid tokens on every node", async (t) => {
   const untilRole = (token: string, wanted: string | null): Promise<unknown> =>
     until(`it is ${wanted}`, DEADLINE_MS, async () => {
       try {
-        return [first, second].every((tokens) => tokens.findRole(token) === wanted) ? true : null;
+        return [first, second].every((tokens) => (tokens.findForApi(token)?.role ?? null) === wanted)
+          ? true
+          : null;
       } catch (error) {
         if (isTrivetError(error, "busy")) return null;
         throw error;
@@ -31,8 +33,8 @@ t.test("AccessTokens knows the valid tokens on every node", async (t) => {
   ];
   await untilRole(till, "writer");
   await untilRole(wall, "reader");
-  t.equal(second.findRole(`${till.slice(0, -1)}!`), null, "a malformed token");
-  t.equal(second.findRole(till.replace("till", "wall")), null, "another token's secret");
+  t.equal(second.findForApi(`${till.slice(0, -1)}!`), null, "a malformed token");
+  t.equal(second.findForApi(till.replace("till", "wall")), null, "another token's secret");
   await t.rejects(first.create({ name: "till", role: "admin" }), { code: "name-taken" });
   await t.rejects(first.create({ name: "till 4", role: "reader" }), { code: "bad-parameter" });
   t.match(await second.list(), [{ name: "till" }, { name: "wall" }]);
@@ -45,11 +47,15 @@ t.test("AccessTokens knows the valid tokens on every node", async (t) => {
   const damage = { kind: "put", key, body: Buffer.from("{x"), revision: null } as const;
   await trio.get(0).objects.write([damage], { timeoutMs: DEADLINE_MS });
   await untilRole(await first.create({ name: "later", role: "admin" }), "admin");
-  t.equal(first.findRole(wall.replace("wall", "damaged")), null, "an unreadable record grants no access");
+  t.equal(first.findForApi(wall.replace("wall", "damaged")), null, "an unreadable record grants no access");
   await first.revoke("damaged");
 
   trio.cutAll();
-  t.equal(second.findRole(wall), "reader", "without a leader");
+  t.equal(second.findForApi(wall)?.role, "reader", "without a leader");
   clusterId = "another";
-  t.throws(() => second.findRole(wall), { code: "busy" }, "a token from another cluster is no longer valid");
+  t.throws(
+    () => second.findForApi(wall),
+    { code: "busy" },
+    "a token from another cluster is no longer valid",
+  );
 });

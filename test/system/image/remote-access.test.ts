@@ -289,6 +289,11 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
 
   await step("a box is stolen, and runs on where it reaches the broker", (t) =>
     customer.during(t, async () => {
+      // This collector writes lines, and so has no earlier report from which to take the boxes that stay.
+      const { boxes } = JSON.parse(await type("trivet fleet status 0421 --json || true")).report;
+      const kept = boxes.flatMap(({ id, name }: { id: string; name: string }) =>
+        name === "till-2" ? [] : id,
+      );
       await machines.network.confine(machines.hosts.indexOf(box(2)), machines.hosts.indexOf(router));
       // The stolen box has no quorum, and competes for the uplink. Whichever box answers, it must never offer a recovery.
       const journal = () =>
@@ -304,7 +309,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
       );
       await untilShown("trivet --site 0421 recover", /No recovery is needed/);
 
-      t.comment(await type("trivet site rekey 0421 --stolen till-2"));
+      t.comment(await type(`trivet site rekey 0421 --stolen till-2 --since 10m --keep ${kept}`));
       await prepareCard(6);
       await plugIn(machines, box(6));
       await untilHealthy();

@@ -34,7 +34,14 @@ function addressFor(
   const [target, parameters] = [parseRequestTarget("/nodes"), new QueryString("")];
   return apiFor(
     asked,
-    { incoming, outgoing, target, parameters, listener: from, admit: () => undefined },
+    {
+      incoming,
+      outgoing,
+      target,
+      parameters,
+      listener: from,
+      admit: () => ({ who: "operator", role: "admin" }) as const,
+    },
     status,
   );
 }

@@ -1,6 +1,6 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import type { Role } from "../../security/access-tokens.ts";
+import type { Maker, Role } from "../../security/access-tokens.ts";
 import type { QueryString } from "./query-string.ts";
 
 export interface ApiRequest {
@@ -9,16 +9,16 @@ export interface ApiRequest {
   readonly target: RequestTarget;
   readonly parameters: QueryString;
   readonly listener: ListenerKind;
-  /** Throws unless the caller has the `needed` role. The router checks the route's role, and a handler may require a higher one. */
-  readonly admit: (needed: Role) => void;
+  /** Returns the caller, or throws unless it has the `needed` role. The router checks the route's role, and a handler may require a higher one. */
+  readonly admit: (needed: Role) => Caller;
+  /** If the request is audited, its last line also has the SQL that the handler puts here. */
+  sql?: string;
 }
 
 /** The listener that accepted a request: TCP on the loopback interface, the Unix socket, TLS on the network, or a tunnel. */
 export type ListenerKind = "loopback" | "socket" | "network" | "tunnel";
 
-export interface Caller {
-  /** The caller's name in the audit log. */
-  readonly who: string;
+export interface Caller extends Maker {
   readonly role: Role;
 }
 

@@ -2,14 +2,14 @@ import type { KeyObject } from "node:crypto";
 import type { IncomingHttpHeaders, IncomingMessage, ServerResponse } from "node:http";
 import type { Context } from "../../../platform/async/context.ts";
 import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
-import { claimedUser, REJECTED_LOGIN } from "../../../platform/logger.ts";
+import { claimedUser, type LogFields, REFUSED_REQUEST, REJECTED_LOGIN } from "../../../platform/logger.ts";
 import { withoutBrackets } from "../../../platform/text/text.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import {
   type AccessTokens,
   includesRole,
   parseAuthorization,
-  parseTokenName,
+  type RecordedAccess,
   type Role,
 } from "../../security/access-tokens.ts";
 import { isOperatorToken } from "../../security/keys/operator-token.ts";
@@ -33,12 +33,29 @@ interface AuthorizerOptions extends Pick<Context, "clock" | "logger"> {
 export const FAILURE_RATE = { burst: 20, intervalMs: 3_000 };
 /** The minimum interval between warnings about invalid tokens. */
 const WARN_MS = 60_000;
+/** The audit trail shares the stream with the sales. Only an admin may add to it faster than this, through a tunnel. */
+const AUDITED_RATE = { burst: 1_000, intervalMs: 1_000 };
+/** The query parameters that the audit trail records. Every reader can see it, so any other parameter counts as a secret. */
+const AUDITED_PARAMETERS = [
+  "fmt",
+  "keep",
+  "name",
+  "node",
+  "role",
+  "share",
+  "stolen",
+  "topics",
+  "ttl",
+  "uses",
+];
+const SQL_LENGTH_MAX = 500;
 
 /** Authenticates requests, checks their roles and writes the audit log. */
 export class Authorizer {
   readonly #options: AuthorizerOptions;
   readonly #defaultRoles: Readonly<Record<ListenerKind, Role>>;
   readonly #failures: RateLimiter;
+  readonly #auditing: RateLimiter;
   readonly #startedMs: number;
   /** Caches the caller of each audited request, because an operator token may expire before the handler calls `admit` a second time. */
   readonly #audited = new WeakMap<ApiRequest, Caller>();
@@ -57,29 +74,35 @@ export class Authorizer {
     };
     this.#startedMs = options.clock.nowMs();
     this.#failures = new RateLimiter(options.clock, FAILURE_RATE);
+    this.#auditing = new RateLimiter(options.clock, AUDITED_RATE);
     options.access?.onChanged(() => this.#disconnectRevoked());
   }
 
   /**
-   * Throws unless the caller has the `needed` role:
+   * Returns the caller. Throws unless it has the `needed` role:
    * - `no-token` or `wrong-token` if the caller is not authenticated, or `too-many-failures` after repeated wrong tokens;
    * - `not-operator` or `role-too-low` if the caller's role is insufficient;
-   * - the errors of `AccessTokens.findRole`.
+   * - `overloaded` if the caller has sent too many requests through a tunnel;
+   * - the errors of `AccessTokens.findForApi`.
    *
-   * A request that needs more than `writer` is administrative and is written to the audit log.
+   * The audit trail gets each request that needs more than `writer`, each one for data through a tunnel, and those that a role forbids.
    */
-  admit(request: ApiRequest, needed: Role): void {
+  admit(request: ApiRequest, needed: Role): Caller {
     const known = this.#audited.get(request);
-    if (known !== undefined && includesRole(known.role, needed)) return;
+    if (known !== undefined && includesRole(known.role, needed)) return known;
     const caller = this.#authorize(request, needed);
-    if (known === undefined && !includesRole("writer", needed)) this.#audit(request, caller);
+    const unaudited = request.listener === "tunnel" ? "monitor" : "writer";
+    if (known === undefined && !includesRole(unaudited, needed)) this.#audit(request, caller);
+    return caller;
   }
 
-  #authorize({ incoming, outgoing, listener }: ApiRequest, needed: Role): Caller {
+  #authorize(request: ApiRequest, needed: Role): Caller {
+    const { incoming, outgoing, listener } = request;
     // In a tunnel, only the operator's grant counts. A token must not raise the role above the box's `remote-access`.
     const operator = listener === "tunnel" ? tunnelCaller(incoming.socket) : undefined;
     if (operator !== undefined) {
-      if (!includesRole(operator.role, needed)) throw roleTooLow(operator.role, needed, "tunnel");
+      if (!includesRole(operator.role, needed))
+        throw this.#refuse(request, operator, roleTooLow(operator.role, needed, "tunnel"));
       return operator;
     }
     const open = this.#defaultRoles[listener];
@@ -88,34 +111,43 @@ export class Authorizer {
     const token = parseAuthorization(incoming.headers.authorization);
     if (token !== null && listener === "loopback" && this.#isOperator(token, incoming))
       return { who: "operator", role: "admin" };
-    const role = token === null ? null : this.#findRole(token);
-    if (token !== null && role !== null) {
-      if (!includesRole(role, needed)) throw roleTooLow(role, needed, "token");
+    const record = token === null ? null : this.#find(token);
+    if (token !== null && record !== null) {
+      const { name, role, maker } = record;
+      const caller = { who: `token:${name}`, role, grant: maker?.grant };
+      if (!includesRole(role, needed)) throw this.#refuse(request, caller, roleTooLow(role, needed, "token"));
       this.#admitted.set(outgoing, { token, needed });
       outgoing.on("close", () => this.#admitted.delete(outgoing));
-      return { who: `token:${parseTokenName(token)}`, role };
+      return caller;
     }
     if (token !== null) this.#countFailure(incoming.socket.remoteAddress ?? "");
-    if (open !== "anyone") throw notOperator();
+    if (open !== "anyone") throw this.#refuse(request, { who: "anonymous", role: open }, notOperator());
     throw token === null ? noToken() : wrongToken();
   }
 
   /** Writes an audit line both before and after the request runs, because the agent may exit before the request ends. */
   #audit(request: ApiRequest, caller: Caller): void {
-    const { incoming, outgoing, listener } = request;
+    const { outgoing, listener } = request;
     const { logger } = this.#options;
+    if (listener === "tunnel" && caller.role !== "admin" && !this.#auditing.allows(caller.who))
+      throw this.#refuse(request, caller, tooManyRequests());
     this.#audited.set(request, caller);
-    const fields = {
-      who: caller.who,
-      ...claimedUser(incoming.headers),
-      what: `${incoming.method} ${incoming.url}`,
-      from: listener === "socket" || listener === "tunnel" ? listener : incoming.socket.remoteAddress,
-    };
+    const fields = auditFields(request, caller);
     logger.log("audit", "Audit: request accepted.", fields);
     outgoing.on("close", () => {
       const status = outgoing.headersSent ? outgoing.statusCode : "disconnected";
-      logger.log("audit", "Audit: request ended.", { ...fields, status });
+      const sql = request.sql?.slice(0, SQL_LENGTH_MAX);
+      logger.log("audit", "Audit: request ended.", { ...fields, status, ...(sql && { sql }) });
     });
+  }
+
+  /** Audits the refusal, and returns `error`. */
+  #refuse(request: ApiRequest, caller: Caller, error: TrivetError): TrivetError {
+    this.#options.logger.log("audit", REFUSED_REQUEST, {
+      ...auditFields(request, caller),
+      reason: error.code,
+    });
+    return error;
   }
 
   #isOperator(token: string, { socket, method = "", url: path = "" }: IncomingMessage): boolean {
@@ -125,14 +157,14 @@ export class Authorizer {
     return identity !== null && isOperatorToken(token, identity, request, now);
   }
 
-  #findRole(token: string): Role | null {
-    return this.#options.access?.findRole(token) ?? null;
+  #find(token: string): RecordedAccess | null {
+    return this.#options.access?.findForApi(token) ?? null;
   }
 
   /** Disconnects requests whose token has been revoked or has expired. A watch would otherwise run forever. */
   #disconnectRevoked(): void {
     for (const [outgoing, { token, needed }] of this.#admitted) {
-      if (!includesRole(this.#findRole(token) ?? "anyone", needed)) outgoing.destroy();
+      if (!includesRole(this.#find(token)?.role ?? "anyone", needed)) outgoing.destroy();
     }
   }
 
@@ -149,6 +181,25 @@ export class Authorizer {
       "Too many invalid access tokens from this address. Try again later.",
     );
   }
+}
+
+function auditFields({ incoming, listener, target }: ApiRequest, { who }: Caller): LogFields {
+  const shown = target.query
+    .split("&")
+    .filter((pair) => AUDITED_PARAMETERS.includes(pair.split("=")[0] ?? ""));
+  return {
+    who,
+    ...claimedUser(incoming.headers),
+    what: `${incoming.method} ${target.path}${shown.length > 0 ? `?${shown.join("&")}` : ""}`,
+    from: listener === "socket" || listener === "tunnel" ? listener : incoming.socket.remoteAddress,
+  };
+}
+
+function tooManyRequests(): TrivetError {
+  return new TrivetError(
+    "overloaded",
+    "You have sent too many requests to this site lately. Try again in a minute.",
+  );
 }
 
 function noToken(): TrivetError {

@@ -6,7 +6,7 @@ import {
   type Recovered,
   type RecoveryPlan,
 } from "../../membership/lifecycle/recovery.ts";
-import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
+import { type AccessTokens, type Maker, ROLES } from "../../security/access-tokens.ts";
 import { json } from "../http/api-response.ts";
 import type { Router } from "../http/router.ts";
 import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
@@ -40,9 +40,14 @@ interface KeyControl {
   createToken(limits: {
     readonly uses: number;
     readonly ttlMs: number;
+    readonly maker: Maker;
   }): Promise<{ readonly id: string; readonly token: string }>;
   readonly tokens: {
-    list(): Promise<readonly Readonly<Record<"id" | "uses" | "usedBy" | "expiresMs", unknown>>[]>;
+    list(): Promise<
+      readonly (Readonly<Record<"id" | "uses" | "usedBy" | "expiresMs", unknown>> & {
+        readonly maker?: Maker | undefined;
+      })[]
+    >;
     /** Revokes the token with this id or id prefix. Resolves with the full id. */
     revoke(id: string): Promise<string>;
   };
@@ -102,38 +107,75 @@ function addKeyRoutes(router: Router, keys: KeyControl): void {
   router.route("/cluster/key/rotate", { POST: "admin" }, async () =>
     json({ replacing: await keys.rotate() }),
   );
-  router.route("/cluster/tokens", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
-    if (incoming.method !== "POST") {
-      const tokens = await keys.tokens.list();
-      return json({
-        tokens: tokens.map(({ id, uses, usedBy, expiresMs }) => ({ id, uses, usedBy, expiresMs })),
-      });
-    }
-    const uses = parameters.integer("uses", 1) ?? 1;
-    if (uses > USES_MAX) throw new TrivetError("bad-parameter", `uses must be at most ${USES_MAX}.`);
-    return json(await keys.createToken({ uses, ttlMs: parameters.durationMs("ttl", HOUR_MS, TTL_MS_MAX) }));
-  });
+  // Root issues certificates without the agent. This request only puts one into the audit trail.
+  router.route("/cluster/certificates", { POST: "admin" }, () => json({ recorded: true }));
+  router.route(
+    "/cluster/tokens",
+    { GET: "admin", POST: "admin" },
+    async ({ incoming, parameters, admit }) => {
+      if (incoming.method !== "POST") {
+        const tokens = await keys.tokens.list();
+        return json({
+          tokens: tokens.map(({ id, uses, usedBy, expiresMs, maker }) => ({
+            id,
+            uses,
+            usedBy,
+            expiresMs,
+            maker: maker?.who,
+          })),
+        });
+      }
+      const uses = parameters.integer("uses", 1) ?? 1;
+      if (uses > USES_MAX) throw new TrivetError("bad-parameter", `uses must be at most ${USES_MAX}.`);
+      const ttlMs = parameters.durationMs("ttl", HOUR_MS, TTL_MS_MAX);
+      return json(await keys.createToken({ uses, ttlMs, maker: admit("admin") }));
+    },
+  );
   router.route("/cluster/tokens/:id", { DELETE: "admin" }, async ({ target }) =>
     json({ revoked: await keys.tokens.revoke(target.segments.at(-1) ?? "") }),
   );
 }
 
 function addAccessRoutes(router: Router, access: AccessTokens): void {
-  router.route("/cluster/access", { GET: "admin", POST: "admin" }, async ({ incoming, parameters }) => {
-    if (incoming.method !== "POST")
-      return json({
-        tokens: [...(await access.list()), ...access.defined].map(({ hash: _, ...listed }) => listed),
+  router.route(
+    "/cluster/access",
+    { GET: "admin", POST: "admin" },
+    async ({ incoming, parameters, admit }) => {
+      if (incoming.method !== "POST")
+        return json({
+          tokens: [...(await access.list()), ...access.defined].map(
+            ({ name, role, topics, expiresMs, share, maker }) => ({
+              name,
+              role,
+              topics,
+              expiresMs,
+              share,
+              maker: maker?.who,
+            }),
+          ),
+        });
+      const name = parameters.text("name") ?? "";
+      const role = parameters.choice("role", ROLES, "reader");
+      const ttlMs =
+        parameters.text("ttl") === undefined ? undefined : parameters.durationMs("ttl", 0, ACCESS_TTL_MS_MAX);
+      const [topics, passwordHash] = [
+        parameters.text("topics")?.split(","),
+        parameters.text("password-hash"),
+      ];
+      const share = parameters.integer("share", 1);
+      if (Number(share) > 100) throw new TrivetError("bad-parameter", "share must be at most 100.");
+      const token = await access.create({
+        name,
+        role,
+        topics,
+        share,
+        ttlMs,
+        passwordHash,
+        maker: admit("admin"),
       });
-    const name = parameters.text("name") ?? "";
-    const role = parameters.choice("role", ROLES, "reader");
-    const ttlMs =
-      parameters.text("ttl") === undefined ? undefined : parameters.durationMs("ttl", 0, ACCESS_TTL_MS_MAX);
-    const [topics, passwordHash] = [parameters.text("topics")?.split(","), parameters.text("password-hash")];
-    const share = parameters.integer("share", 1);
-    if (Number(share) > 100) throw new TrivetError("bad-parameter", "share must be at most 100.");
-    const token = await access.create({ name, role, topics, share, ttlMs, passwordHash });
-    return json({ name, role, ...(passwordHash === undefined && { token }) });
-  });
+      return json({ name, role, ...(passwordHash === undefined && { token }) });
+    },
+  );
   router.route("/cluster/access/:name", { DELETE: "admin" }, async ({ target }) => {
     const name = target.segments.at(-1) ?? "";
     await access.revoke(name);

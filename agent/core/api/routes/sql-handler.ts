@@ -14,9 +14,10 @@ import { parseTimeoutMs, type RouteContext, runRead } from "./route-context.ts";
 /** Handles `/db/execute`, `/db/query` and `/db/request`. A `/db/request` that only reads is run as a query. Only `/db/query` allows GET. */
 export function run(
   api: RouteContext,
-  { incoming, parameters }: ApiRequest,
+  request: ApiRequest,
   route: "execute" | "query" | "request",
 ): Promise<ApiResponse> {
+  const { incoming, parameters } = request;
   const { sql, limits, budget, unsent, clock } = api;
   refuseUnsupported(parameters);
   const startMs = clock.nowMs();
@@ -40,6 +41,7 @@ export function run(
       incoming.method === "POST"
         ? decodeUtf8(await readBody(incoming, limits.bodyBytesMax, claim))
         : queryInUrl(parameters);
+    request.sql = json;
     const statements = route === "query" ? null : parseStatements(json);
     // Normally the store encodes a query's results. With `timings` they are encoded here, because the store does not know the total time.
     const query = { json, format: timings ? null : format };

@@ -107,7 +107,7 @@ export class ClusterPlanner {
     if (known !== null) return;
     const { name } = this.#announced(nodeId);
     await nodes.add([{ nodeId, name, seenDay: dayOf(clock.wallMs()) }]);
-    logger.log("info", "A node has joined the cluster.", { node: nodeId, name });
+    logger.log("audit", "Audit: node joined.", { id: nodeId.slice(0, 8), name });
   }
 
   /**

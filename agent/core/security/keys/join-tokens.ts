@@ -8,6 +8,7 @@ import {
   list,
   nullable,
   object,
+  optional,
   strict,
   struct,
   text,
@@ -15,6 +16,7 @@ import {
 } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { type ObjectFound, type ObjectsService, retryConflict } from "../../datastore/objects-service.ts";
+import { MAKER, type Maker } from "../access-tokens.ts";
 import { putKeyRecord, readKeyRecord, withoutNode } from "./key-record.ts";
 
 /** A bearer token that admits a new node to the cluster. It is encoded as a single string. */
@@ -81,13 +83,20 @@ export interface RecordedToken {
   readonly ttlMs: number;
   /** The expiry time on the leader's wall clock, adjusted when that clock is set. Null until a leader has seen the token. */
   readonly expiresMs: number | null;
+  readonly maker?: Maker | undefined;
   readonly revision: number;
 }
 
 type TokenBody = Omit<RecordedToken, "id" | "revision">;
 
 const TOKEN_BODY = json(
-  object<TokenBody>({ uses: uint, usedBy: list(text), ttlMs: float, expiresMs: nullable(float) }),
+  object<TokenBody>({
+    uses: uint,
+    usedBy: list(text),
+    ttlMs: float,
+    expiresMs: nullable(float),
+    maker: optional(MAKER),
+  }),
 );
 /** An unreadable record counts as used up and expired, so the leader deletes it. */
 const UNREADABLE: TokenBody = { uses: 0, usedBy: [], ttlMs: 0, expiresMs: null };
@@ -105,10 +114,13 @@ export class JoinTokens {
   }
 
   /** Rejects with `too-many-tokens`, and as `ObjectsService` does. */
-  async add(key: KeyObject, { uses, ttlMs }: Pick<RecordedToken, "uses" | "ttlMs">): Promise<string> {
+  async add(
+    key: KeyObject,
+    { uses, ttlMs, maker }: Pick<RecordedToken, "uses" | "ttlMs" | "maker">,
+  ): Promise<string> {
     if ((await this.list()).length >= TOKENS_MAX) throw tooManyTokens();
     const id = nodeIdOfKey(publicKeyOf(key));
-    await this.#write([putToken({ id, uses, usedBy: [], ttlMs, expiresMs: null, revision: 0 })]);
+    await this.#write([putToken({ id, uses, usedBy: [], ttlMs, expiresMs: null, maker, revision: 0 })]);
     return id;
   }
 

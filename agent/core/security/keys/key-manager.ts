@@ -127,9 +127,16 @@ export class KeyManager {
     throw new TrivetError("busy", "The cluster key is being rotated. Try again in a minute.");
   }
 
+  /** Resolves with the ids of all nodes that were given the cluster key, or with null while it is about to change. Rejects like `rotate`. */
+  async holders(): Promise<readonly string[] | null> {
+    const { record } = await readKeyRecord(this.#options.objects, "weak");
+    const [key, ...others] = record?.keys ?? [];
+    return key && others.length === 0 && !record?.isDue ? [...key.wrapped.keys()] : null;
+  }
+
   /** Creates a join token, with which a new node can fetch the cluster key. Rejects with `no-cluster-key`, or as `JoinTokens.add` does. */
   async createToken(
-    limits: Pick<RecordedToken, "uses" | "ttlMs">,
+    limits: Pick<RecordedToken, "uses" | "ttlMs" | "maker">,
   ): Promise<{ readonly id: string; readonly token: string }> {
     this.#requireClusterKey();
     const { cluster, keys, bus, brokers: own } = this.#options;

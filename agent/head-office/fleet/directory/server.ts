@@ -11,6 +11,7 @@ import { signCertificate, toPem } from "../../../core/tls/sign-certificate.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../../platform/listen.ts";
 import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
+import { parseUser, usersOf } from "../../gate/user-name.ts";
 import type { Fleet } from "./fleet-file.ts";
 import { SECRET_MODE, secretPath } from "./secrets.ts";
 
@@ -23,8 +24,6 @@ export const SERVER = "server";
 export const UPDATES = `${SERVER}/updates`;
 const [PASSWORDS, ACL] = [`${SERVER}/mosquitto.passwd`, `${SERVER}/mosquitto.acl`];
 export const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
-/** A second login as the same user ends the first. So each person gets this many users, and each running command takes one of them. */
-const USERS_PER_PERSON = 8;
 const [BROKER_PORT, WEB_PORT] = [8883, 8443];
 const PATH_BYTES = 16;
 /** The parameters of `mosquitto_passwd`. Mosquitto 2.0.11 accepts no other length of salt or hash. */
@@ -52,7 +51,7 @@ export async function writeServer(
     HOST: host,
     BROKER_PORT,
     WEB_PORT,
-    BROKER_LISTENER: isLocal ? `${BROKER_PORT} ${host}` : BROKER_PORT,
+    BROKER_HOST: isLocal ? host : "",
     WEB_LISTENERS: webAddresses.map((address) => `listen ${address}:${WEB_PORT} ssl;`).join("\n    "),
     UPDATES_PATH: updates.pathname,
   };
@@ -65,6 +64,11 @@ export async function writeServer(
     await mkdir(dirname(join(SERVER, name)), { recursive: true });
     await replaceFileAt(join(SERVER, name), text, name.endsWith(".sh") ? 0o755 : 0o644);
   }
+  await replaceFileAt(
+    join(SERVER, "broker.mjs"),
+    await readFile(new URL("./broker.mjs", import.meta.url), "utf8"),
+    0o644,
+  );
   // The web server runs as another user, so the mode must not depend on the operator's umask.
   await mkdir(UPDATES);
   await chmod(UPDATES, 0o755);
@@ -115,18 +119,20 @@ export function letIn(logins: Logins): Promise<void> {
   return replaceFileAt(PASSWORDS, withLogins(readTextFile(PASSWORDS), logins));
 }
 
-/** Returns the broker users of a person. No site id has an `@`. */
-export function usersOf(person: string): readonly string[] {
-  return Array.from({ length: USERS_PER_PERSON }, (_, nth) => `${person}@${nth + 1}`);
-}
-
 /** Lets a person log in with this password, to use the tunnels and read the labels of these sites (null for all). Null removes the person. */
 export async function setPersonLogin(
   fleet: string,
   person: string,
-  login: { readonly password: string; readonly sites: readonly string[] | null } | null,
+  login: {
+    readonly password: string;
+    readonly sites: readonly string[] | null;
+    readonly expiresMs: number;
+  } | null,
 ): Promise<void> {
-  const users = usersOf(person);
+  const users = login === null ? [] : usersOf({ name: person, expiresMs: login.expiresMs });
+  const earlier = [...listPrivilegedUsers(), ...(readTextFile(PASSWORDS).match(/^[^:\n]+/gm) ?? [])].filter(
+    (user) => parseUser(user).account === `${person}@`,
+  );
   const rules = (login?.sites ?? ["+"]).flatMap((name) => {
     const { tunnelIn, tunnelOut, online, site } = fleetTopics({ fleet, site: name });
     return [`write ${tunnelIn}`, `read ${tunnelOut}`, `read ${online}`, `read ${site}`];
@@ -134,14 +140,19 @@ export async function setPersonLogin(
   const lines = [...rules, `readwrite ${fleetTopics({ fleet, site: "" }).echo}`].map(
     (rule) => `topic ${rule}`,
   );
-  const blocks = login === null ? [] : users.map((user) => [`user ${user}`, ...lines].join("\n"));
+  const blocks = users.map((user) => [`user ${user}`, ...lines].join("\n"));
   const others = readTextFile(ACL)
     .trimEnd()
     .split("\n\n")
-    .filter((block) => !users.some((user) => block.startsWith(`user ${user}\n`)));
+    .filter((block) => !earlier.some((user) => block.startsWith(`user ${user}\n`)));
   // The access list comes first, because the server reloads both files when the passwords change.
   await replaceFileAt(ACL, `${[...others, ...blocks].join("\n\n")}\n`);
-  await letIn(new Map(users.map((user) => [user, login?.password ?? null])));
+  await letIn(
+    new Map([
+      ...earlier.map((user) => [user, null] as const),
+      ...users.map((user) => [user, login?.password ?? null] as const),
+    ]),
+  );
 }
 
 /** Returns the text of a Mosquitto password file with `logins` in it. The lines of other users stay as they are. */

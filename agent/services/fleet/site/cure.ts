@@ -2,12 +2,15 @@ import { readFile } from "node:fs/promises";
 import type { Bus } from "../../../core/bus/bus.ts";
 import type { ClusterNodes } from "../../../core/membership/controller/cluster-nodes.ts";
 import type { Membership } from "../../../core/membership/lifecycle/membership.ts";
+import type { AccessTokens } from "../../../core/security/access-tokens.ts";
 import type { Context } from "../../../platform/async/context.ts";
+import { isSignedBy, publicKeyOf, signAs } from "../../../platform/crypto/identity-key.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
-import { findStolenBoxes, openOrder } from "../order.ts";
+import { findThefts, openOrder, type Theft } from "../order.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
+import { shortId } from "./fleet-report.ts";
 
-const LEND = "fleet/lend";
+const [LEND, PROVE] = ["fleet/lend", "fleet/prove"];
 const [RETRY_MS, IDLE_MS, TIMEOUT_MS] = [2_000, 10_000, 5_000];
 
 export interface CureOptions extends Pick<Context, "scope" | "logger"> {
@@ -15,6 +18,7 @@ export interface CureOptions extends Pick<Context, "scope" | "logger"> {
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
   readonly membership: Pick<Membership, "status" | "remove" | "keys">;
   readonly clusterNodes: Pick<ClusterNodes, "list">;
+  readonly access: Pick<AccessTokens, "list" | "revoke">;
   /** The path of a file from `trivet site create`, or null. It enrols a new site, or replaces the credentials if it has an order. */
   readonly siteFile: string | null;
 }
@@ -27,11 +31,12 @@ interface CuredSite {
 }
 
 /**
- * Carries out the `Order` in this box's site file. It removes the stolen boxes and rotates the cluster key, and only then stores the new
- * credentials, so that a stolen box cannot replicate them. Each step may be repeated after a restart.
+ * Carries out the `Order` in this box's site file. After a theft, it removes all nodes but those that stay, revokes the newer tokens, and
+ * rotates the cluster key. A thief may join again meanwhile, so it repeats that until it finds nothing to do. Only then does it store the
+ * new credentials, which every node replicates. Each step may be repeated after a restart.
  *
  * A site that has lost its quorum to the theft can do none of that, and the broker no longer lets it in. So this box lends the new
- * credentials to the others. They keep them in memory, and connect with them. The operator can then run `trivet recover`.
+ * credentials to those that stay. They keep them in memory, and connect with them. The operator can then run `trivet recover`.
  */
 export class Cure {
   readonly #options: CureOptions;
@@ -47,7 +52,7 @@ export class Cure {
     scope.defer(
       bus.handle(LEND, (_from, body) => {
         const [stored, next] = [site.stored(), parseEnrolment(Buffer.from(body).toString())];
-        if (stored !== null && findStolenBoxes(stored, next) !== null && next.order !== this.#lent?.order)
+        if (stored !== null && findThefts(stored, next) !== null && next.order !== this.#lent?.order)
           this.#lent = next;
         return new Uint8Array();
       }),
@@ -77,6 +82,8 @@ export class Cure {
         reason,
       });
     }
+    const proof = signAs(parseEnrolment(text).identity, PROVE, [Buffer.from(this.#options.nodeId)]);
+    scope.defer(this.#options.bus.handle(PROVE, () => proof));
     const onFailed = (reason: unknown): number => {
       const isNew = this.#fault !== messageOf(reason) && !isTrivetError(reason, "busy");
       if (isNew) logger.log("warn", "Cannot carry out the order in the site file yet.", { reason });
@@ -93,44 +100,76 @@ export class Cure {
     if (stored?.identity.equals(next.identity)) return IDLE_MS;
     if (membership.status().raft.leader === null) return this.#lend(text, next).then(() => RETRY_MS);
     if (stored === null) return RETRY_MS;
-    const stolen = findStolenBoxes(stored, next);
-    if (stolen === null) return IDLE_MS;
-    if (stolen.length > 0) {
-      // A rotation would lock this box out, too, until the cluster has recorded it.
-      if (!membership.keys.isRecorded) return RETRY_MS;
-      if (!this.#hasRotated) await this.#lockOut(stolen);
-      this.#hasRotated = true;
-      // This rejects with `busy` until the rotation has finished.
-      await membership.keys.current();
-    }
+    const thefts = findThefts(stored, next);
+    if (thefts === null) return IDLE_MS;
+    // A rotation would lock this box out, too, until the cluster has recorded it.
+    if (thefts.length > 0 && !(membership.keys.isRecorded && (await this.#lockOut(thefts, next))))
+      return RETRY_MS;
     await this.#site.join(text);
     logger.log("audit", "Audit: site credentials replaced.", { who: "order" });
     return IDLE_MS;
   }
 
-  /** Removes the boxes with these names, and starts a rotation of the cluster key. A reachable box stays, since a spare may reuse a name. */
-  async #lockOut(names: readonly string[]): Promise<void> {
-    const { nodeId: ownId, bus, membership, clusterNodes, logger } = this.#options;
-    const stolen = (await clusterNodes.list()).filter(
-      ({ nodeId, name }) => names.includes(name) && nodeId !== ownId && bus.peers().get(nodeId)?.up !== true,
-    );
-    for (const name of names.filter((name) => !stolen.some((node) => node.name === name)))
-      logger.log("audit", "Audit: no missing box has the name in the order.", { who: "order", name });
-    for (const { nodeId, name } of stolen) {
+  /** Takes away what the thief has. Resolves with true once the cluster has a key that the thief cannot know. */
+  async #lockOut(thefts: readonly Theft[], next: Enrolment): Promise<boolean> {
+    const { membership, clusterNodes, logger } = this.#options;
+    const holders = await membership.keys.holders();
+    const nodes = await clusterNodes.list();
+    const strangers = new Set<string>();
+    for (const nodeId of new Set([...(holders ?? []), ...nodes.map((node) => node.nodeId)]))
+      if (!isStaying(nodeId, thefts) && !(await this.#carriesOrder(nodeId, next))) strangers.add(nodeId);
+    const removed = nodes.filter(({ nodeId }) => strangers.has(nodeId));
+    if (holders === null && removed.length === 0) return false;
+    // An admin's token can fetch the cluster key.
+    const isKeyKnown = (await this.#revokeTokens(thefts)) || strangers.size > 0 || !this.#hasRotated;
+    for (const { nodeId, name } of removed) {
       await membership.remove(nodeId, { isStolen: true });
-      logger.log("audit", "Audit: stolen box removed.", { who: "order", name });
+      logger.log("audit", "Audit: node removed.", { who: "order", id: shortId(nodeId), name });
     }
-    if (stolen.length === 0) await membership.keys.rotate();
+    // A removal has already asked for a rotation.
+    if (isKeyKnown && removed.length === 0) await membership.keys.rotate();
+    this.#hasRotated = true;
+    return !isKeyKnown;
+  }
+
+  /** True if the node has a card with the new credentials. A site that has lost two boxes gets two such cards. */
+  async #carriesOrder(nodeId: string, { identity }: Enrolment): Promise<boolean> {
+    const { bus, nodeId: ownId } = this.#options;
+    if (nodeId === ownId) return true;
+    if (bus.peers().get(nodeId)?.up !== true) return false;
+    const proof = await bus.request(nodeId, PROVE, Buffer.of(), { timeoutMs: TIMEOUT_MS }).catch(() => null);
+    return proof !== null && isSignedBy(publicKeyOf(identity), proof, PROVE, [Buffer.from(nodeId)]);
+  }
+
+  /** Revokes the tokens that were made or changed since a theft. Resolves with true if one of them was an admin's. */
+  async #revokeTokens(thefts: readonly Theft[]): Promise<boolean> {
+    const { access, logger } = this.#options;
+    const newest = Math.min(...thefts.map(({ tokenRevision }) => tokenRevision ?? Number.POSITIVE_INFINITY));
+    const newer = (await access.list()).filter(({ revision }) => revision > newest);
+    for (const { name } of newer) {
+      await access.revoke(name);
+      logger.log("audit", "Audit: token revoked.", { who: "order", name });
+    }
+    return newer.some(({ role }) => role === "admin");
   }
 
   async #lend(text: string, { order = "", grantKey }: Enrolment): Promise<void> {
     const { bus } = this.#options;
-    const stolen = grantKey ? (openOrder(order, grantKey).replaced.at(-1)?.stolen ?? []) : [];
+    // Without a quorum, this box cannot tell which orders the site has carried out. The newest theft has the newest list.
+    const thefts = grantKey
+      ? openOrder(order, grantKey)
+          .replaced.flatMap(({ theft }) => theft ?? [])
+          .slice(-1)
+      : [];
     const others = [...bus.peers().values()].filter(
-      ({ up, presence }) => up && presence?.extra?.["fleet"] && !stolen.includes(presence.name),
+      ({ nodeId, up, presence }) => up && presence?.extra?.["fleet"] && isStaying(nodeId, thefts),
     );
     await Promise.all(
       others.map(({ nodeId }) => bus.request(nodeId, LEND, Buffer.from(text), { timeoutMs: TIMEOUT_MS })),
     );
   }
+}
+
+function isStaying(nodeId: string, thefts: readonly Theft[]): boolean {
+  return thefts.every(({ staying }) => staying.includes(nodeId));
 }

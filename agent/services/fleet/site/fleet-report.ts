@@ -106,6 +106,7 @@ export function buildReport(input: {
   readonly trusts: readonly string[];
   readonly clusterId: string;
   readonly clusterKey: string;
+  readonly tokenRevision: number;
   readonly documents: Readonly<Record<"fleet" | "site", CheckedDocument | null>>;
   readonly health: SiteHealth;
   /** The problems of the fleet's service and of the updates. Unlike those in `health`, they must be as recent as `documents`. */
@@ -142,6 +143,7 @@ export function buildReport(input: {
     revokedMs: Math.min(...all.map((status) => status?.revokedMs ?? 0)),
     cluster: shortId(input.clusterId),
     clusterKey: input.clusterKey,
+    tokenRevision: input.tokenRevision,
     health: healthOf(problems),
     problems,
     nodes: statuses.size,

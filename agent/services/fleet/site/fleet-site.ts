@@ -3,6 +3,7 @@ import type { Bus } from "../../../core/bus/bus.ts";
 import type { RemoteAccess } from "../../../core/config/settings.ts";
 import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
 import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import type { AccessTokens } from "../../../core/security/access-tokens.ts";
 import type { Problem } from "../../../core/status/problems.ts";
 import type { Task } from "../../../platform/async/scope.ts";
 import { pause } from "../../../platform/clock.ts";
@@ -68,6 +69,7 @@ export interface SiteFleet {
 export interface FleetSiteOptions
   extends LinkOptions,
     Omit<TunnelOptions & RevocationsOptions & CureOptions, "bus"> {
+  readonly access: CureOptions["access"] & Pick<AccessTokens, "revision" | "revokeGrants">;
   readonly bus: (TunnelOptions & RevocationsOptions & CureOptions)["bus"] & Pick<Bus, "keyMismatches">;
   /** The `remote-access` setting of this box. */
   readonly remoteAccess: RemoteAccess;
@@ -120,11 +122,12 @@ export class FleetSite {
   readonly #revocations: Revocations;
   readonly #tunnels: TunnelServer;
   readonly #cure: Cure;
+  readonly #deletingTokens: Task;
 
   constructor(options: FleetSiteOptions) {
     this.#options = options;
     this.#link = new SiteLink({ ...options, scope: options.scope.child() }, this);
-    this.#revocations = new Revocations(options);
+    this.#revocations = new Revocations({ ...options, onChanged: () => this.#endTokens() });
     this.#cure = new Cure(options, {
       stored: () => this.#known?.enrolment ?? null,
       join: (text) => this.join(text),
@@ -136,6 +139,7 @@ export class FleetSite {
       remoteAccess: () => this.#remoteAccess,
       publish: (frame) => this.#link.publishFrame(frame),
     });
+    this.#deletingTokens = options.scope.every(IDLE_MS, () => this.#deleteTokens());
     this.#mirror = new ObjectMirror({ ...options, ...FLEET_OBJECTS, read: (object) => object });
     this.#mirror.onChanged(options.scope.every(IDLE_MS, () => this.#applyDocuments()).wake);
     this.#storingApps = options.scope.every(IDLE_MS, () => this.#storeApps());
@@ -192,7 +196,9 @@ export class FleetSite {
   /** Null if the site belongs to no fleet. */
   get report(): FleetReport | null {
     const [known, health] = [this.#known, this.#health];
-    if (known === null || health === null) return null;
+    // A report without the tokens' revision could make an order revoke them all.
+    const { revision: tokenRevision } = this.#options.access;
+    if (known === null || health === null || tokenRevision === null) return null;
     const { documents, etag, enrolment } = known;
     const atS = Math.floor(this.#options.clock.wallMs() / 1_000);
     const trusts = enrolment.operators.map(idOfKey);
@@ -204,6 +210,7 @@ export class FleetSite {
       trusts,
       clusterId: this.#options.clusterId() ?? "",
       clusterKey: this.#options.clusterKeyId(),
+      tokenRevision,
       documents,
       health,
       changes: [...updates.problems(), ...this.problems],
@@ -281,6 +288,31 @@ export class FleetSite {
     } catch (reason) {
       // A list that is signed with a new fleet key arrives again when the site has learned of that key, because it then reconnects.
       this.#options.logger.log("debug", "Ignored a list of revoked grants.", { reason });
+    }
+  }
+
+  /** Ends the tokens that people have made with revoked grants. That needs no quorum, and their records are deleted later. */
+  #endTokens(): void {
+    this.#options.access.revokeGrants(this.#revocations.all);
+    this.#deletingTokens.wake();
+  }
+
+  async #deleteTokens(): Promise<void> {
+    const { access, membership, logger } = this.#options;
+    const revoked = this.#revocations.all;
+    if (!this.#isLeader || revoked.size === 0) return;
+    try {
+      const { tokens: joinTokens } = membership.keys;
+      const all = [
+        ...(await access.list()).map(({ name, maker }) => ({ name, maker, store: access })),
+        ...(await joinTokens.list()).map(({ id, maker }) => ({ name: id, maker, store: joinTokens })),
+      ];
+      for (const { name, maker, store } of all.filter(({ maker }) => revoked.has(maker?.grant ?? ""))) {
+        await store.revoke(name);
+        logger.log("audit", "Audit: token revoked.", { who: "revocation", name, maker: maker?.who });
+      }
+    } catch (reason) {
+      logger.log(isTrivetError(reason) ? "debug" : "error", "Cannot delete revoked tokens yet.", { reason });
     }
   }
 

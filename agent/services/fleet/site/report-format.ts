@@ -62,11 +62,13 @@ const REPORT = object({
   cluster: WORD,
   /** The id of the cluster key, which does not reveal the key. */
   clusterKey: WORD,
+  /** The highest revision of the site's access tokens, or 0. Unlike a time, a thief cannot backdate a revision. */
+  tokenRevision: COUNT,
   nodes: COUNT,
   boxes: v.pipe(v.array(BOX), v.maxLength(BOXES_MAX)),
   voters: COUNT,
-  /** How many more voters can fail before the site loses its quorum. */
-  tolerates: COUNT,
+  /** How many more voters can fail before the site loses its quorum. It is -1 without one. */
+  tolerates: integer(-1),
   agent: WORD,
   /** The number of failed changes and unhealthy apps, for monitoring tools that handle only numbers. */
   failed: COUNT,

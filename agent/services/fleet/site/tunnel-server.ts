@@ -58,6 +58,8 @@ export interface Operator {
   /** The name in audit logs, such as `grant:ana`. */
   readonly who: string;
   readonly role: TokenRole;
+  /** The id of the person's grant. */
+  readonly grant: string;
 }
 
 export interface TunnelOptions extends Pick<Context, "scope" | "clock" | "logger"> {
@@ -192,7 +194,11 @@ export class TunnelServer {
     let service: Socket | null = null;
     try {
       grant = await this.#authenticate(hello, keyId, enrolment);
-      const operator = { who: `grant:${grant.name}`, role: this.#authorize(grant, hello, enrolment) };
+      const operator = {
+        who: `grant:${grant.name}`,
+        role: this.#authorize(grant, hello, enrolment),
+        grant: grant.id,
+      };
       this.#adoptTime(grant, enrolment);
       if (operator.role !== "admin" && !this.#openings.allows(grant.name)) throw tooFast();
       service = await this.#connect(hello, operator);
@@ -204,7 +210,7 @@ export class TunnelServer {
       else splice(socket, service);
       this.#watch(
         tunnel,
-        { ...operator, service: hello.service, grant: grant.id },
+        { ...operator, service: hello.service },
         this.#authorize.bind(this, grant, hello, enrolment),
       );
     } catch (reason) {
@@ -290,7 +296,7 @@ export class TunnelServer {
   /** Audits an open tunnel, and ends it once it is idle, or `authorize` no longer returns its role. */
   #watch(
     { stream, scope }: Tunnel,
-    fields: Operator & { service: string; grant: string },
+    fields: Operator & { service: string },
     authorize: () => TokenRole,
   ): void {
     const { clock, logger } = this.#options;

@@ -35,6 +35,10 @@ export interface RevocationsOptions extends Pick<Context, "scope" | "logger"> {
   readonly bus: Pick<Bus, "request" | "handle">;
 }
 
+interface Listener {
+  readonly onChanged?: () => void;
+}
+
 /**
  * The revoked grants and the signed times that this box has seen. Tunnels work without a quorum, so revocations must too. They are
  * therefore not in the datastore: each box keeps a file, and sends it to any box that announces another `digest`.
@@ -42,7 +46,7 @@ export interface RevocationsOptions extends Pick<Context, "scope" | "logger"> {
 export class Revocations {
   /** Resolves once the file has been read. */
   readonly loaded: Promise<void>;
-  readonly #options: RevocationsOptions;
+  readonly #options: RevocationsOptions & Listener;
   #known: ReadonlyMap<string, Signed> = new Map();
   readonly #saving: Task;
   /** For each other box, the two digests at the last exchange. */
@@ -50,7 +54,7 @@ export class Revocations {
   #digest = "";
   #savedDigest = "";
 
-  constructor(options: RevocationsOptions) {
+  constructor(options: RevocationsOptions & Listener) {
     const { scope, directory, bus, logger } = options;
     this.#options = options;
     this.#saving = scope.every(IDLE_MS, () => this.#save());
@@ -73,6 +77,11 @@ export class Revocations {
   /** Equal on boxes that know the same. */
   get digest(): string {
     return this.#digest;
+  }
+
+  /** The ids of the revoked grants. */
+  get all(): ReadonlySet<string> {
+    return new Set([...this.#known.values()].flatMap(({ grants }) => grants));
   }
 
   has(grantId: string): boolean {
@@ -98,6 +107,7 @@ export class Revocations {
     this.#known = new Map(signers.slice(0, SIGNERS_MAX));
     this.#digest = createHash("sha256").update(this.#encode()).digest("hex").slice(0, 16);
     this.#saving.wake();
+    this.#options.onChanged?.();
   }
 
   /** Sends this box's knowledge to those boxes that announce another digest. `digests` is keyed by node id. */

@@ -1,0 +1,88 @@
+import { quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { inParts } from "../../services/fleet/broker-stream.ts";
+import type { Cell, Transaction } from "./database.ts";
+
+/**
+ * `trivet_history` keeps whatever a site overwrites or deletes at head office, like a system-versioned table in SQL:2011. A theft is
+ * noticed only later, and head office must then return to what it knew before. An insert needs no entry, so a sale costs nothing here.
+ */
+
+/** How long the history is kept, and so how late a theft may be noticed. */
+export const HISTORY_DAYS = 30;
+const DAY_MS = 86_400_000;
+const EPOCH = new Date(0).toISOString();
+const PAGE_ROWS = 2_000;
+
+/** A site's single values. The other entries are rows, under the name of their table. No such name begins with `trivet_`. */
+export type SiteValue = "trivet_stream.timelines" | "trivet_stream.tables" | "trivet_site.roster";
+
+export interface OldVersion {
+  readonly site: string;
+  readonly name: string;
+  /** When a row got this content. A `SiteValue` needs none, because its versions follow each other without gaps. */
+  readonly storedAt?: Cell;
+  readonly content: string;
+}
+
+export async function addHistory(
+  { queryEach }: Transaction,
+  versions: readonly OldVersion[],
+  now: string,
+): Promise<void> {
+  await queryEach(
+    (v) => `INSERT INTO trivet_history (site, name, stored_at, replaced_at, content) SELECT * FROM ${v}`,
+    ["text", "text", "time", "time", "text"],
+    versions.map(({ site, name, storedAt, content }) => [site, name, storedAt ?? EPOCH, now, content]),
+  );
+}
+
+/** Resolves with what the value was at `time`, or with null if it has not changed since. */
+export async function readValueAt(
+  { query }: Transaction,
+  site: string,
+  name: SiteValue,
+  time: string,
+): Promise<string | null> {
+  const [row] = await query(
+    `SELECT content FROM trivet_history WHERE ${replacedSince(site, name, time)} ORDER BY replaced_at, id LIMIT 1`,
+  );
+  return row ? `${row[0]}` : null;
+}
+
+/** Yields the versions that the site's rows had at `time`, apart from those that have not changed since. */
+export async function* readRowsAt(
+  { query }: Transaction,
+  site: string,
+  table: string,
+  time: string,
+): AsyncGenerator<readonly string[]> {
+  const ids = await query(
+    `SELECT id FROM trivet_history WHERE ${replacedSince(site, table, time)} AND stored_at < '${time}'`,
+  );
+  for (const some of inParts(ids, PAGE_ROWS))
+    yield (await query(`SELECT content FROM trivet_history WHERE id IN (${some})`)).map(String);
+}
+
+/** Deletes the entries that a return to `time` has used up. The roster stays, because an order may need it again. */
+export async function forgetHistorySince({ query }: Transaction, site: string, time: string): Promise<void> {
+  await query(
+    `DELETE FROM trivet_history WHERE site = ${quoteText(site)} AND replaced_at >= '${time}' AND name <> 'trivet_site.roster'`,
+  );
+}
+
+export async function pruneHistory(
+  { query }: Transaction,
+  sites: readonly string[],
+  now: string,
+): Promise<void> {
+  if (sites.length === 0) return;
+  // The extra day covers the time between `trivet site rekey` and the collector's work.
+  const oldest = new Date(Date.parse(now) - (HISTORY_DAYS + 1) * DAY_MS).toISOString();
+  await query(
+    `DELETE FROM trivet_history WHERE site IN (${sites.map(quoteText)}) AND replaced_at < '${oldest}'`,
+  );
+}
+
+function replacedSince(site: string, name: string, time: string): string {
+  return `site = ${quoteText(site)} AND replaced_at >= '${time}' AND name = ${quoteText(name)}`;
+}

@@ -1,0 +1,116 @@
+import { t } from "tap";
+import { ID_LIMIT } from "../../../agent/services/fleet/private-message.ts";
+import { Company, ENGINES } from "../../harness/fleet/company.ts";
+import { WAIT_MS } from "../../harness/fleet/desk.ts";
+import { changesOf, Thief } from "../../harness/fleet/thief.ts";
+import { operate } from "../../harness/key-cluster.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import { until } from "../../harness/until.ts";
+
+const SALES =
+  "SELECT cents, count(*), count(purged_at), count(gone_at) FROM sale GROUP BY cents ORDER BY cents";
+const sale = (op: string, id: number, cents: number) => ({ op, key: { id }, row: { id, cents } });
+
+for (const engine of ENGINES)
+  await t.test(`after a theft, with ${engine}`, async (t) => {
+    const company = await Company.open(t, engine, { sites: ["0421"] });
+    const { office, collector } = company;
+    const shop = await company.openSite("0421");
+    await shop.execute(
+      "CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)",
+      "CREATE TABLE stock (sku PRIMARY KEY)",
+    );
+    const till = (
+      await office.run("token create till --role writer --data", shop.box.directory, "--api", shop.box.url)
+    ).trim();
+    await company.untilCurrent("0421", shop);
+    await shop.sell(10, 100);
+    await shop.execute("DELETE FROM sale WHERE id <= 4");
+    await company.untilRows("0421", SALES, "100 10 4 0");
+    const tokenRevision = async () => Object((await company.view("0421")).report).tokenRevision > 0;
+    await office.try("fleet status");
+    await company.until(null, tokenRevision, true);
+    const since = new Date().toISOString();
+
+    // The thief takes a spare card, joins from the street under a name of his own, and makes a token.
+    const intruder = await office.prepareBox("0421", "printer");
+    intruder.start();
+    const history = async () => (await company.view("0421")).events.map(({ event }) => event).join("\n");
+    await company.until(null, async () => /A new box has joined: printer \(/.test(await history()), true);
+    const backdoor = (await operate(intruder, "token", "create", "backdoor", "--role", "admin")).trim();
+    await company.untilRows(
+      "0421",
+      "SELECT payload ->> 'name' FROM trivet_message WHERE payload ->> 'event' = 'node joined'",
+      "printer",
+    );
+
+    const [timeline = ""] = await company.rows("SELECT DISTINCT timeline FROM trivet_message");
+    const thief = await Thief.rob(t, office, "0421");
+    const forgeries = [
+      sale("insert", 900, 7),
+      sale("update", 5, 7),
+      { op: "delete", key: { id: 6 }, replaced: true },
+    ];
+    await thief.send({ timeline, ...changesOf("sale", 1_000_000, forgeries) });
+    await thief.send({
+      timeline: "bad",
+      ancestors: null,
+      keepPurged: ["sale"],
+      ...changesOf("sale", 1, [sale("snapshot", 1, 7), { op: "delete", key: { id: 1 } }]),
+    });
+    await thief.send({ timeline, last: ID_LIMIT - 1 });
+    t.match(await company.rows(SALES), [/^7 /, /^100 /], "the forgeries count");
+    thief.leave();
+    await shop.sell(10, 200);
+    await shop.execute("DELETE FROM sale WHERE id IN (7, 11)");
+
+    const rekey = (...flags: readonly string[]) =>
+      office.try(`site rekey 0421 --collector ${collector.url}`, ...flags);
+    t.match(await rekey("--stolen=card"), { code: 2, stderr: /needs --since/ });
+    t.match(await rekey("--stolen=printer", `--since=${since}`), {
+      code: 2,
+      stderr: /had no box printer\. It had till \(/,
+    });
+    t.match(await rekey("--stolen=card", "--since=2d"), {
+      code: 1,
+      stderr: /no report of site 0421 from before.*\n.*--keep/,
+    });
+    t.match(await rekey("--stolen=card", `--since=${since}`), {
+      code: 0,
+      stdout: /Wi-Fi.*keeps only that box and till \(\w{8}\)\./s,
+    });
+    await office.reloadBroker();
+    await company.untilRows(null, SALES, "100 10 4 0");
+    t.strictSame(
+      await company.rows("SELECT count(*) FROM trivet_set_aside WHERE payload -> 'row' -> 'cents' = '7'"),
+      ["3"],
+    );
+    t.match(
+      await office.read("audit.jsonl"),
+      /"user":"bo".*"event":"site rekeyed after a theft","site":"0421"/,
+    );
+
+    const carrier = await office.prepareBox("0421", "till-2");
+    carrier.start();
+    await until(
+      "the cure",
+      WAIT_MS,
+      async () => carrier.lines.some((line) => line.includes("credentials replaced")) || null,
+    );
+    const nodes = JSON.parse(await operate(shop.box, "node", "list", "--json"));
+    t.strictSame(nodes.map(({ name }: { name: string }) => name).sort(), ["till", "till-2"]);
+    const keyOf = async ({ directory }: typeof intruder) =>
+      (await runTrivet(["key", "show", "--data", directory])).stdout;
+    t.not(await keyOf(intruder), await keyOf(shop.box), "the thief's box lacks the new cluster key");
+    const statusWith = async (token: string) =>
+      (await fetch(`${shop.box.url}/cluster/key`, { headers: { authorization: `Bearer ${token}` } })).json();
+    t.match(await statusWith(backdoor), { code: "not-operator" }, "the thief's token is revoked");
+    t.match(await statusWith(till), { code: "role-too-low" }, "an earlier token is not");
+
+    await company.untilCurrent("0421", shop);
+    t.strictSame(await company.rows(SALES), ["100 10 5 0", "200 10 1 0"]);
+    t.strictSame(
+      await company.rows("SELECT count(*) FROM trivet_message GROUP BY timeline, id HAVING count(*) > 1"),
+      [],
+    );
+  });

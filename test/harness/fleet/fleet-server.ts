@@ -1,0 +1,75 @@
+import { type ChildProcess, spawn } from "node:child_process";
+import { once } from "node:events";
+import { appendFileSync } from "node:fs";
+import { appendFile, readFile, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { KILL_WITH_PARENT } from "../agent-place.ts";
+import { logPath } from "../logs.ts";
+import { pathOf } from "../programs.ts";
+import { DEADLINE_MS, until } from "../until.ts";
+
+/** The broker in a fleet's `server/`, started by hand as its `mosquitto.conf` describes. */
+export class FleetServer {
+  readonly lines: string[] = [];
+  readonly #directory: string;
+  #child: ChildProcess | null = null;
+
+  private constructor(directory: string) {
+    this.#directory = directory;
+  }
+
+  static async start(directory: string): Promise<FleetServer> {
+    // Started by root, Mosquitto would change to a user who cannot read the directory.
+    await appendFile(join(directory, "mosquitto.conf"), "user root\n");
+    const path = join(directory, "broker.json");
+    const config = JSON.parse(await readFile(path, "utf8"));
+    config.mosquitto.splice(0, 1, ...KILL_WITH_PARENT, pathOf("mosquitto"));
+    await writeFile(path, JSON.stringify(config));
+    const server = new FleetServer(directory);
+    await server.restart();
+    return server;
+  }
+
+  /** Resolves with the most memory that the gate and Mosquitto have each had, in MiB. */
+  async peakMib(): Promise<readonly number[]> {
+    const gate = this.#child?.pid;
+    const mosquitto = (await readFile(`/proc/${gate}/task/${gate}/children`, "utf8")).trim();
+    const statuses = await Promise.all(
+      [gate, mosquitto].map((pid) => readFile(`/proc/${pid}/status`, "utf8")),
+    );
+    return statuses.map((status) => Math.round(Number(/VmHWM:\s+(\d+)/.exec(status)?.[1]) / 1024));
+  }
+
+  /** Starts the broker. If it is running, ends it with `signal` first. */
+  async restart(signal: NodeJS.Signals = "SIGKILL"): Promise<void> {
+    await this.stop(signal);
+    const known = this.lines.length;
+    const [program = "", ...args] = [...KILL_WITH_PARENT, process.execPath, "broker.mjs"];
+    const child = spawn(program, args, { cwd: this.#directory, stdio: ["ignore", "ignore", "pipe"] });
+    this.#child = child;
+    createInterface({ input: child.stderr }).on("line", (line) => {
+      this.lines.push(line);
+      appendFileSync(logPath(`broker-${child.pid}.log`), `${line}\n`);
+    });
+    await this.#untilLogged("The broker is listening", known);
+  }
+
+  async stop(signal: NodeJS.Signals = "SIGKILL"): Promise<void> {
+    if (this.#child?.kill(signal)) await once(this.#child, "exit");
+  }
+
+  /** Does what `trivet-broker-reload.service` does after a password has changed. */
+  reload(): Promise<void> {
+    this.#child?.kill("SIGHUP");
+    return this.#untilLogged("Reloading", this.lines.length);
+  }
+
+  async #untilLogged(text: string, from: number): Promise<void> {
+    await until(
+      text,
+      DEADLINE_MS,
+      async () => this.lines.slice(from).some((line) => line.includes(text)) || null,
+    );
+  }
+}
