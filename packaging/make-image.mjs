@@ -1,7 +1,8 @@
 // `npm run image -- [--arch ARCH]... [--key FILE] [--package DEB]...`: builds Debian with the packages in release/, for boards and machines
 // that boot by UEFI. It writes a disk image to flash, and the same system as an artifact that updates flashed boxes. `--key` signs the
 // artifact, and `--package` adds a package to the system. Each box creates its own identity at its first boot.
-// Both files go into release/, but not into its signed SHA256SUMS: whoever builds an image need not have the release key.
+// Both files and their SBOM go into release/, and into its signed SHA256SUMS. `--release-key FILE` names the key that has signed the
+// release, if that is not `release.key` in the checkout.
 //
 // `--release DIR` names another folder than release/. `--no-kubernetes` leaves Kubernetes out. For tests, `--fast`
 // skips most of the compression, and `--cache DIR` reuses Debian's packages from the previous build, without their newer security fixes.
@@ -9,7 +10,7 @@
 // It needs root, mmdebstrap (which has apt check Debian's signatures), dosfstools, mtools and fdisk. For another architecture than this
 // machine's, it also needs qemu-user-static with binfmt-support.
 import { execFileSync } from "node:child_process";
-import { createHash } from "node:crypto";
+import { createHash, randomUUID } from "node:crypto";
 import {
   appendFileSync,
   cpSync,
@@ -33,10 +34,12 @@ import {
   PROJECT,
   printSize,
   run,
+  SBOM,
   scratchDirectory,
   trivet,
   VERSION,
 } from "./package.mjs";
+import { addToRelease, checkRelease, DEFAULT_KEY, readKey } from "./sign-release.mjs";
 import { withoutInput } from "./u-boot.mjs";
 
 /** @import { Architecture } from "./package.mjs" */
@@ -126,11 +129,14 @@ const { values: flags } = parseArgs({
     key: { type: "string" },
     package: { type: "string", multiple: true, default: [] },
     release: { type: "string", default: join(PROJECT, "release") },
+    "release-key": { type: "string", default: DEFAULT_KEY },
     "no-kubernetes": { type: "boolean" },
     fast: { type: "boolean" },
     cache: { type: "string" },
   },
 });
+const releaseKey = readKey(flags["release-key"]);
+checkRelease(flags.release, releaseKey);
 for (const arch of checkArchitectures(flags.arch)) {
   const packages = [...findPackages(arch), ...flags.package];
   const base = installDebian(arch, packages);
@@ -145,13 +151,22 @@ for (const arch of checkArchitectures(flags.arch)) {
   const image = join(flags.release, `trivet-${VERSION}-${arch}.img`);
   writeImage(directory, PLATFORMS[arch].rootType, image);
   if (!flags.fast) run("xz", "--force", "--threads=0", "-1", image);
-  printSize(flags.fast ? image : `${image}.xz`);
-  printSize(writeArtifact(directory, arch, packages));
+  const files = [
+    flags.fast ? image : `${image}.xz`,
+    writeArtifact(directory, arch, packages),
+    writeSbom(arch, root, join(base, "loaders")),
+  ];
+  addToRelease(
+    flags.release,
+    releaseKey,
+    files.map((file) => basename(file)),
+  );
+  for (const file of files) printSize(file);
 }
 
 /** @param {Architecture} arch */
 function findPackages(arch) {
-  const files = existsSync(flags.release) ? readdirSync(flags.release) : [];
+  const files = readdirSync(flags.release);
   return ["trivet", ...(flags["no-kubernetes"] ? [] : ["trivet-kubernetes"])].map((name) => {
     const file = files.find((each) => new RegExp(`^${name}_.*_(all|${arch})\\.deb$`).test(each));
     return join(
@@ -364,4 +379,36 @@ function writeArtifact(directory, arch, packages) {
     ...(flags.key === undefined ? [] : ["--key", flags.key]),
   );
   return artifact;
+}
+
+/**
+ * Writes the image's SBOM, and returns its path. It has the system's packages, the boot loaders, and what the release's SBOM knows about
+ * the contents of Trivet's own packages.
+ * @param {Architecture} arch
+ * @param {string} root
+ * @param {string} loaders
+ */
+function writeSbom(arch, root, loaders) {
+  const fields = ["Package", "Version", "Architecture"].map((name) => `\${${name}}`);
+  const show = ["--show", `--showformat=${fields.join(" ")}\n`];
+  const lines = [
+    run("dpkg-query", `--admindir=${root}/var/lib/dpkg`, ...show),
+    ...readdirSync(loaders).flatMap((name) =>
+      name.endsWith(".deb") ? run("dpkg-deb", ...show, join(loaders, name)) : [],
+    ),
+  ];
+  const packages = [...new Set(lines.join("").trim().split("\n"))].map((line) => {
+    const [name = "", version = "", built] = line.split(" ");
+    const purl = `pkg:deb/debian/${name}@${encodeURIComponent(version)}?arch=${built}&distro=${DEBIAN}`;
+    return { "bom-ref": purl, type: "library", name, version, purl };
+  });
+  const sbom = JSON.parse(readFileSync(join(flags.release, SBOM), "utf8"));
+  /** @param {{ group?: string }} component */
+  const isInstalled = ({ group }) =>
+    !group?.startsWith("trivet-") || packages.some(({ name }) => name === group);
+  sbom.components = [...sbom.components.filter(isInstalled), ...packages];
+  sbom.serialNumber = `urn:uuid:${randomUUID()}`;
+  const path = join(flags.release, `trivet-${VERSION}-${arch}.cdx.json`);
+  writeFileSync(path, `${JSON.stringify(sbom, null, 2)}\n`);
+  return path;
 }

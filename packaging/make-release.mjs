@@ -21,7 +21,7 @@ import {
   trivet,
   VERSION,
 } from "./package.mjs";
-import { ensureKey, readKey, signRelease } from "./sign-release.mjs";
+import { DEFAULT_KEY, ensureKey, readKey, signRelease } from "./sign-release.mjs";
 
 const UPSTREAM = ["kubernetes", "node"];
 
@@ -42,15 +42,17 @@ if (!/^(?:https?:\/\/[^\s']+)?$/.test(flags.url)) fail("--url must be an http://
 if (existsSync(flags.to) && readdirSync(flags.to).length > 0 && !existsSync(join(flags.to, "SHA256SUMS")))
   fail(`${flags.to} is neither empty nor an earlier release. Remove it, or pass another folder with --to.`);
 
-const key = readKey(flags.key ?? ensureKey(join(PROJECT, "release.key")));
+const key = readKey(flags.key ?? ensureKey(DEFAULT_KEY));
 const release = scratchDirectory();
-for (const name of UPSTREAM.filter((each) => !flags.without.includes(each)))
+const included = UPSTREAM.filter((name) => !flags.without.includes(name));
+for (const name of included)
   make(
     `make-${name}-deb.mjs`,
     ...checkArchitectures(flags.arch).flatMap((arch) => ["--arch", arch]),
     ...["--sources", join(flags.sources, `${name}.json`), ...(flags.cache ? ["--cache", flags.cache] : [])],
   );
-for (const script of ["make-npm.mjs", "make-sbom.mjs", "make-deb.mjs"]) make(script);
+for (const script of ["make-npm.mjs", "make-deb.mjs"]) make(script);
+make("make-sbom.mjs", ...included.flatMap((name) => ["--upstream", join(flags.sources, `${name}.json`)]));
 
 cpSync(join(import.meta.dirname, "Containerfile"), join(release, "Containerfile"));
 

@@ -1,10 +1,12 @@
-// A CycloneDX SBOM of what `npm run build` has made. `npm sbom` describes the whole lock file, and only the bundled packages are kept.
-// Its `--omit dev` would not do: that keeps packages which the bundler drops, and loses `ws`, which the tests use too.
-import { readFileSync, statSync, writeFileSync } from "node:fs";
-import { join } from "node:path";
+// A CycloneDX SBOM of what `npm run build` has made, and of the programs that each `--upstream FILE` lists, such as configs/node.json.
+//
+// `npm sbom` describes the whole lock file, and only the bundled packages are kept. Its `--omit dev` would not do: that keeps packages
+// which the bundler drops, and loses `ws`, which the tests use too.
+import { readFileSync, writeFileSync } from "node:fs";
+import { basename, join } from "node:path";
 import { parseArgs } from "node:util";
 import sqlite from "node-sqlite3-wasm";
-import { MANIFEST, PROJECT, run, TO, VERSION } from "./package.mjs";
+import { MANIFEST, PROJECT, printSize, run, SBOM, TO } from "./package.mjs";
 
 /**
  * @typedef {{ "bom-ref": string, name: string, version: string }} Component
@@ -12,7 +14,9 @@ import { MANIFEST, PROJECT, run, TO, VERSION } from "./package.mjs";
  * @typedef {{ metadata: { component: Component }, components: Component[], dependencies: Dependency[] }} Sbom
  */
 
-const { values: flags } = parseArgs({ options: { to: TO } });
+const { values: flags } = parseArgs({
+  options: { to: TO, upstream: { type: "string", multiple: true, default: [] } },
+});
 const options = [
   "--sbom-format=cyclonedx",
   "--sbom-type=application",
@@ -34,10 +38,31 @@ sbom.dependencies = sbom.dependencies
 sbom.components = sbom.components.map((each) =>
   each.name === "node-sqlite3-wasm" ? { ...each, components: [describeSqlite()] } : each,
 );
+sbom.components.push(...flags.upstream.flatMap(describeUpstream));
 
-const file = join(flags.to, `trivet-${VERSION}.cdx.json`);
+const file = join(flags.to, SBOM);
 writeFileSync(file, `${JSON.stringify(sbom, null, 2)}\n`);
-process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
+printSize(file);
+
+/**
+ * The group of each program is the Debian package that ships it.
+ * @param {string} path
+ */
+function describeUpstream(path) {
+  /** @type {{ name: string, version: string, purl: string }[]} */
+  const programs = JSON.parse(readFileSync(path, "utf8"));
+  return programs.map(({ name, version, purl: template }) => {
+    const purl = template.replace("VERSION", version);
+    return {
+      "bom-ref": purl,
+      type: "application",
+      group: `trivet-${basename(path, ".json")}`,
+      name,
+      version,
+      purl,
+    };
+  });
+}
 
 /** SQLite is compiled into the wasm file, where npm does not see it. */
 function describeSqlite() {

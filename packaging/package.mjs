@@ -18,6 +18,8 @@ import { fileURLToPath } from "node:url";
 export const PROJECT = join(dirname(fileURLToPath(import.meta.url)), "..");
 export const MANIFEST = JSON.parse(readFileSync(join(PROJECT, "package.json"), "utf8"));
 export const VERSION = MANIFEST.version;
+/** The file name of a release's software bill of materials. */
+export const SBOM = `trivet-${VERSION}.cdx.json`;
 /** The option `--to DIR` for `parseArgs`: the folder that a script writes its package to. */
 export const TO = /** @type {const} */ ({ type: "string", default: join(PROJECT, "dist") });
 /** Debian's names for the architectures that a release supports. */

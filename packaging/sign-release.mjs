@@ -1,12 +1,14 @@
 // The release key signs a release's SHA256SUMS, and install.sh verifies that signature with openssl before it trusts a checksum.
 // The key is ECDSA with P-256 and not Ed25519, because `openssl dgst` verifies that in one command, also in old versions and in LibreSSL.
-import { createHash, createPrivateKey, createPublicKey, generateKeyPairSync, sign } from "node:crypto";
+import { execFileSync, spawnSync } from "node:child_process";
+import { createPrivateKey, createPublicKey, generateKeyPairSync, sign, verify } from "node:crypto";
 import { existsSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { fail, fillIn, VERSION } from "./package.mjs";
+import { fail, fillIn, PROJECT, VERSION } from "./package.mjs";
 
 /** OpenSSL's name for P-256. */
 const CURVE = "prime256v1";
+export const DEFAULT_KEY = join(PROJECT, "release.key");
 
 /**
  * Creates a release key at `path`, unless that file exists. Returns `path`.
@@ -52,20 +54,51 @@ export function signRelease(directory, key, url) {
     KEY: publicKey.trim(),
   });
   writeFileSync(join(directory, "install.sh"), script, { mode: 0o755 });
-  const checksums = listChecksums(directory);
+  signChecksums(directory, key, checksumsOf(directory, readdirSync(directory).sort()));
+}
+
+/**
+ * Ends this process unless `key` has signed the release in `directory`, and its files are unaltered.
+ * @param {string} directory
+ * @param {import("node:crypto").KeyObject} key
+ */
+export function checkRelease(directory, key) {
+  const [checksums, signature] = [join(directory, "SHA256SUMS"), join(directory, "SHA256SUMS.sig")];
+  if (!existsSync(checksums) || !existsSync(signature))
+    fail(`${directory} is not a release. Run npm run release first.`);
+  if (!verify("sha256", readFileSync(checksums), key, readFileSync(signature)))
+    fail(`Another key has signed ${checksums}. Pass that key with --release-key, or run npm run release.`);
+  const check = ["--check", "--quiet", "--ignore-missing", "SHA256SUMS"];
+  if (spawnSync("sha256sum", check, { cwd: directory, stdio: "inherit" }).status !== 0)
+    fail(`A file in ${directory} has been altered. Run npm run release again.`);
+}
+
+/**
+ * Adds these files of `directory` to its signed checksums. The other checksums stay as they are, so nothing else gets signed by accident.
+ * @param {string} directory
+ * @param {import("node:crypto").KeyObject} key
+ * @param {string[]} names
+ */
+export function addToRelease(directory, key, names) {
+  const lines = readFileSync(join(directory, "SHA256SUMS"), "utf8").split(/(?<=\n)/);
+  const others = lines.filter((line) => !names.some((name) => line.endsWith(`  ${name}\n`)));
+  signChecksums(directory, key, others.join("") + checksumsOf(directory, names));
+}
+
+/**
+ * @param {string} directory
+ * @param {import("node:crypto").KeyObject} key
+ * @param {string} checksums
+ */
+function signChecksums(directory, key, checksums) {
   writeFileSync(join(directory, "SHA256SUMS"), checksums);
   writeFileSync(join(directory, "SHA256SUMS.sig"), sign("sha256", Buffer.from(checksums), key));
 }
 
 /**
- * In the format that `sha256sum --check` reads.
  * @param {string} directory
+ * @param {string[]} names
  */
-function listChecksums(directory) {
-  /** @param {string} name */
-  const lineOf = (name) =>
-    `${createHash("sha256")
-      .update(readFileSync(join(directory, name)))
-      .digest("hex")}  ${name}\n`;
-  return readdirSync(directory).sort().map(lineOf).join("");
+function checksumsOf(directory, names) {
+  return execFileSync("sha256sum", ["--", ...names], { cwd: directory, encoding: "utf8" });
 }

@@ -1,5 +1,5 @@
 import { execFile } from "node:child_process";
-import { existsSync, mkdirSync, readdirSync } from "node:fs";
+import { copyFileSync, existsSync, mkdirSync, readdirSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { ARCH, makeRelease } from "../harness/archives.ts";
@@ -21,6 +21,8 @@ function runScript(name: string, ...flags: readonly string[]): Promise<unknown> 
 export async function buildRelease(arch = ARCH): Promise<string> {
   const to = join(BUILDS, arch);
   if (existsSync(join(to, "SHA256SUMS"))) return to;
+  // A later run may add an image to this release.
+  copyFileSync(RELEASE_KEY.file, `${to}.key`);
   if (arch === ARCH) await makeRelease(to, pathOf);
   else
     await runScript(
@@ -55,6 +57,8 @@ export async function buildImage(
     arch,
     "--release",
     release,
+    "--release-key",
+    `${release}.key`,
     "--fast",
     "--cache",
     CACHE,
