@@ -1910,6 +1910,9 @@ paths:
                         share:
                           description: The token's percentage of each MQTT limit.
                           type: integer
+                        maker:
+                          description: Who has made the token, as the audit trail names them. Absent if the site has, or a fleet's document.
+                          type: string
                       required:
                         - name
                         - role
@@ -2056,6 +2059,9 @@ paths:
                           type:
                             - number
                             - 'null'
+                        maker:
+                          description: Who has made the token, as the audit trail names them. Absent if the site has, or a fleet's document.
+                          type: string
                       required:
                         - id
                         - uses
@@ -2182,6 +2188,42 @@ paths:
                     type: integer
                 required:
                   - replacing
+        default:
+          $ref: '#/components/responses/Error'
+  /cluster/certificates:
+    post:
+      operationId: recordCertificate
+      tags:
+        - Keys and tokens
+      summary: Records in the audit trail that root has issued a kubeconfig or a client certificate for etcd.
+      description: >-
+        Records in the audit trail that root has issued a kubeconfig or a client certificate for etcd. It changes nothing else. Role:
+        `admin`.
+      x-role: admin
+      parameters:
+        - name: name
+          in: query
+          description: The name in the certificate.
+          schema:
+            type: string
+        - name: role
+          in: query
+          description: The role of the kubeconfig, or `etcd`.
+          schema:
+            type: string
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  recorded:
+                    description: Always true.
+                    type: boolean
+                required:
+                  - recorded
         default:
           $ref: '#/components/responses/Error'
   /fleet:
@@ -3302,6 +3344,9 @@ components:
         clusterKey:
           description: The id of the site's cluster key. The id does not reveal the key.
           type: string
+        tokenRevision:
+          description: The highest revision of the site's access tokens, or 0. It rises when a token is created.
+          type: integer
         health:
           description: The worst severity among `problems`, as a word.
           type: string
@@ -3349,7 +3394,7 @@ components:
             type: object
             properties:
               id:
-                description: The first 8 digits of the box's node id.
+                description: The box's node id.
                 type: string
               name:
                 description: The box's name.
@@ -3417,6 +3462,7 @@ components:
         - revokedMs
         - cluster
         - clusterKey
+        - tokenRevision
         - health
         - problems
         - nodes

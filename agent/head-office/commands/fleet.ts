@@ -1,6 +1,7 @@
 import { type CommandGroup, JSON_FLAG } from "../../cli/command.ts";
 import { collect, QUOTA_FLAG } from "../collector/collect.ts";
 import { QUERY_FLAGS, query } from "../collector/query.ts";
+import { INSTALL_FLAG, installService } from "../collector/service.ts";
 import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
 import { DEFAULT_ADDRESS, TOKEN_FILE } from "../collector/web-server.ts";
 import { DEFAULT_FILE } from "../database/sqlite-file.ts";
@@ -10,6 +11,7 @@ import { COLLECTOR_KEY, FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
 import { get, plan, publish, seal } from "../fleet/publish.ts";
+import { rekeyFleet } from "../fleet/rekey.ts";
 import { showSites } from "../fleet/show-sites.ts";
 
 import { SKIP } from "./rollout.ts";
@@ -103,6 +105,17 @@ export const fleetCommand: CommandGroup = {
       run: seal,
     },
     {
+      name: "rekey",
+      summary: "replace the grant key, the artifact key or the server's CA, with the old key's signature",
+      operands: "grant|artifact|ca",
+      flags: [FLEET_KEY, ...BROKER_FLAGS],
+      examples: {
+        "trivet fleet rekey grant": "the grants in fleet.json stay valid, and any forged ones end",
+        "trivet fleet rekey artifact": "the published software stays valid",
+      },
+      run: exclusively(rekeyFleet),
+    },
+    {
       name: "collect",
       summary: "receive the sites' data and reports at head office, and serve its page, until it is stopped",
       flags: [
@@ -119,14 +132,16 @@ export const fleetCommand: CommandGroup = {
         TOKEN_FILE,
         { name: "part", placeholder: "N/COUNT", doc: "serve only this part of the sites, such as 2/4" },
         QUOTA_FLAG,
+        INSTALL_FLAG,
         COLLECTOR_KEY,
         ...LOGIN_FLAGS,
       ],
       examples: {
         "trivet fleet collect": `keeps the tables of all sites in ${DEFAULT_FILE}`,
         "trivet fleet collect --into postgres://trivet@db.example/shop": "keeps them in PostgreSQL",
+        "sudo trivet fleet collect --install": "keeps the collector running, also after a reboot",
       },
-      run: collect,
+      run: (args) => (args.has(INSTALL_FLAG.name) ? installService(args) : collect(args)),
     },
     {
       name: "sql",

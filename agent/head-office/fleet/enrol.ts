@@ -182,6 +182,7 @@ function issue(
     ...access,
     operators,
     grantKey: fleet.grantKey,
+    successions: fleet.successions?.grant,
     identity,
     order: signed,
   });

@@ -23,6 +23,7 @@ import { drawTable } from "../../platform/text/text-table.ts";
 import { isTrivetError, TrivetError, unlessInvalid } from "../../platform/trivet-error.ts";
 import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
 import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
+import { followSuccessions } from "../../services/fleet/succession.ts";
 import {
   GRANT_ID_BYTES,
   type Grant,
@@ -183,11 +184,21 @@ export function readPerson(fleet: Fleet): Person {
   const key = parseSigningKey(readTextFile(OWN_KEY), OWN_KEY);
   const file = GRANT_FILE.tryDecode(Buffer.from(readTextFile(OWN_GRANT)));
   if (file === null) throw new UsageError(`${OWN_GRANT} is not a file from trivet grant create`);
-  const grant = openGrant(file.grant, parseTrustedKey(fleet.grantKey, FLEET_FILE));
+  const grantKey = parseTrustedKey(fleet.grantKey, FLEET_FILE);
+  const grant = openGrant(
+    file.grant,
+    grantKey,
+    followSuccessions([grantKey], fleet.successions?.grant ?? []).kept,
+  );
   if (grant.keyId !== idOfKey(key))
     throw new UsageError(`${OWN_GRANT} is a grant for another key than ${OWN_KEY}`);
   const password = file.password && decryptWith(key, LOGIN_PURPOSE, Buffer.from(file.password, "base64"));
   return { key, grant, signed: file.grant, password: password?.toString() ?? null };
+}
+
+/** Returns the signed bytes of each valid grant, as `issueGrant` has made them. */
+export function listValidGrants({ fleet, grants }: Fleet): readonly Buffer[] {
+  return grants.filter(isValid).map((issued) => Buffer.from(JSON.stringify({ ...issued, fleet })));
 }
 
 export async function listGrants(args: ParsedArguments): Promise<void> {

@@ -26,7 +26,7 @@ import { DOCUMENT_FILE, editDocument, parseDocument, recordVersion } from "./dir
 import { exclusively, type Fleet, knownFleet, readFleet } from "./directory/fleet-file.ts";
 import { artifactKeyFlag } from "./directory/secrets.ts";
 import { assertServerPresent, SERVER, UPDATES } from "./directory/server.ts";
-import { assertKnown, parseShares, writeRollout } from "./publish.ts";
+import { assertKnown, parseShares, withSuccessions, writeRollout } from "./publish.ts";
 import { assertFinished, bytesOf, lastStepOf } from "./rollout/rollout.ts";
 import { log, parseRunFlags, rollOut } from "./rollout/rollout-run.ts";
 import { nextVersion, readSigners } from "./signers.ts";
@@ -202,7 +202,7 @@ async function listAt(path: string, url: string, args: ParsedArguments): Promise
 }
 
 /** Publishes a new fleet's `fleet.yaml`, or an empty document without one, because a rollout can only change a published document. */
-async function publishFirst(broker: FleetBroker, key: KeyObject): Promise<FleetDocument> {
+export async function publishFirst(broker: FleetBroker, key: KeyObject): Promise<FleetDocument> {
   const reports = [...(await broker.reports({})).values()];
   if (reports.some(({ report }) => report?.seen.fleet))
     throw new TrivetError(
@@ -215,7 +215,10 @@ async function publishFirst(broker: FleetBroker, key: KeyObject): Promise<FleetD
   assertKnown(DOCUMENT_FILE, wanted, broker.fleet);
   if (wanted.site !== undefined)
     throw new UsageError(`${DOCUMENT_FILE} is for one site. Publish a document for the whole fleet first`);
-  const document = { ...wanted, version: nextVersion(wanted.version, 0, false) };
+  const document = {
+    ...withSuccessions(wanted, broker.fleet),
+    version: nextVersion(wanted.version, 0, false),
+  };
   await broker.publish("", signDocument(document, [key]));
   if (text !== null) {
     await recordVersion(DOCUMENT_FILE, text, document.version);
@@ -228,7 +231,7 @@ async function publishFirst(broker: FleetBroker, key: KeyObject): Promise<FleetD
  * Copies a rollout's changes into `fleet.yaml`, so that the next `publish` does not revert them. The operator's unpublished edits stay. If
  * one is in a field that the rollout has changed too, the file is left alone, and `publish` will ask for a merge.
  */
-async function updateDocumentFile(before: FleetDocument, after: FleetDocument): Promise<void> {
+export async function updateDocumentFile(before: FleetDocument, after: FleetDocument): Promise<void> {
   if (!existsSync(DOCUMENT_FILE)) return;
   const isAsBefore = (name: string, value: unknown): boolean =>
     isDeepStrictEqual(value, Object(before)[name]);

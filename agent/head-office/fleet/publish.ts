@@ -46,7 +46,7 @@ export async function get(args: ParsedArguments): Promise<void> {
   if (published === undefined)
     throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
   // The output is the base of the next edit, which must not make the rules for the pilots permanent.
-  const content = withoutRollout(published);
+  const { successions: _, ...content } = withoutRollout(published);
   if (published.rollout)
     printNote(
       `The rollout ${published.rollout.file} is unfinished. This document omits its changes, so publishing it reverts them.`,
@@ -175,7 +175,7 @@ async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: Par
 async function compare(path: string, broker: FleetBroker) {
   const { fleet } = broker;
   const text = readTextFile(path);
-  const wanted = parseDocument(path, text);
+  const wanted = withSuccessions(parseDocument(path, text), fleet);
   const { site } = wanted;
   assertKnown(path, wanted, fleet);
   const sites = site === undefined ? broker.sites : [site];
@@ -187,6 +187,11 @@ async function compare(path: string, broker: FleetBroker) {
   });
   const shown = [describeChanges(changes, sites.length), ...describeUncaptured(wanted)].join("\n");
   return { text, wanted, before, changes, shown };
+}
+
+/** Every fleet-wide document must carry all successions, for the sites that have been offline since. */
+export function withSuccessions(document: FleetDocument, { successions }: Fleet): FleetDocument {
+  return successions && document.site === undefined ? { ...document, successions } : document;
 }
 
 /** A typo in `keep-purged` would let a site's purge delete its rows at head office. It is no error, since other documents may capture more. */

@@ -1,16 +1,19 @@
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
 import { finished, PassThrough, type Readable } from "node:stream";
 import { Semaphore } from "../../platform/async/semaphore.ts";
+import { json, list, text } from "../../platform/encoding/codec.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type OpenArtifact, openArtifact } from "../../services/fleet/artifact.ts";
-import { checkArtifact, readTrustedKeys } from "../../services/fleet/artifact-policy.ts";
+import { checkArtifact, readTrust, storeSuccessions } from "../../services/fleet/artifact-policy.ts";
+import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
 import type { InstallRequest, Transaction } from "../../services/update/transaction.ts";
 import { withActualVersions } from "./debian-package.ts";
 import type { Installer } from "./installer.ts";
 
 const UPLOAD = /^POST \/artifact\?id=([0-9a-f]{16})&sha256=([0-9a-f]{64})(?:&wanted=([\w.,-]*))?$/;
+const SUCCESSIONS = json(list(text));
 const CONNECTIONS_MAX = 16;
 /** The idle timeout of a connection, so that a stalled upload cannot block the installer. */
 const QUIET_MS_MAX = 60_000;
@@ -27,6 +30,7 @@ interface InstallerServerOptions {
 /**
  * Creates the HTTP server for one of the installer's Unix sockets. Errors have the agent's format, `{"code", "error"}`.
  * - `POST /artifact?id=ID&sha256=HASH[&wanted=NAME,...]` uploads an artifact, and responds once its files are stored. See `InstallRequest`.
+ * - `POST /successions` takes a JSON list of successions, and stores those that replace a trusted key.
  * - `GET /transaction` returns the current installation, or else the last one.
  */
 export function createInstallerServer(options: InstallerServerOptions): Server {
@@ -38,7 +42,7 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
   const install = async (request: IncomingMessage, asked: InstallRequest): Promise<unknown> => {
     const artifact = await openArtifact(detachBody(request));
     const { name, version, kind } = artifact.manifest;
-    const keyId = await checkArtifact(artifact, await readTrustedKeys(trustedKeys, logger));
+    const keyId = await checkArtifact(artifact, await readTrust(trustedKeys, logger));
     if (kind === "workload")
       throw new TrivetError(
         "refused",
@@ -55,9 +59,23 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
     return installer.install({ ...artifact, files }, asked);
   };
 
+  const replaceKeys = async (request: IncomingMessage): Promise<unknown> => {
+    const offered = SUCCESSIONS.tryDecode(await readLimited(request));
+    if (offered === null)
+      throw new TrivetError("bad-parameter", "The body must be a JSON list of successions.");
+    if (await storeSuccessions(trustedKeys, logger, offered))
+      logger.log("audit", "Audit: request accepted.", {
+        who,
+        from: "socket",
+        what: "replace the artifact key",
+      });
+    return {};
+  };
+
   const handle = async (request: IncomingMessage): Promise<unknown> => {
     const what = `${request.method} ${request.url}`;
     if (what === "GET /transaction") return report(installer.transaction);
+    if (what === "POST /successions") return replaceKeys(request);
     const [, id, sha256, wanted] = UPLOAD.exec(what) ?? [];
     if (id && sha256)
       return install(request, { id, sha256, isUnattended: who === "agent", wanted: wanted?.split(",") });
@@ -85,6 +103,17 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
   server.requestTimeout = 0;
   server.timeout = QUIET_MS_MAX;
   return server;
+}
+
+/** Successions come from a document, so they are no larger than one. */
+async function readLimited(request: IncomingMessage): Promise<Buffer> {
+  let body = Buffer.alloc(0);
+  for await (const chunk of detachBody(request)) {
+    body = Buffer.concat([body, chunk]);
+    if (body.length > DOCUMENT_BYTES_MAX)
+      throw new TrivetError("too-large", "The successions are too large.");
+  }
+  return body;
 }
 
 /** Returns the body as a separate stream. Destroying that stream leaves the connection open, so a response can still be sent. */

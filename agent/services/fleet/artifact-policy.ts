@@ -1,12 +1,14 @@
 import type { KeyObject } from "node:crypto";
 import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Manifest, OpenArtifact } from "./artifact.ts";
 import { parseTrustedKey, verifySigned } from "./signature.ts";
+import { followSuccessions, isKept, type Trust } from "./succession.ts";
 
 /**
  * The rules for which artifacts a box accepts. The installer enforces them. The agent checks them too, so that it does not move pods for an
@@ -69,12 +71,14 @@ export function checkOrder(
     );
 }
 
-/** Checks the signatures and the board, and resolves with the signer's key id. Rejects with `untrusted` or `refused`. */
+/** Checks the signatures and the board, and resolves with the id of the signer's key, or with "kept". Rejects with `untrusted` or `refused`. */
 export async function checkArtifact(
   { manifest, manifestBytes, signatures }: OpenArtifact,
-  trusted: readonly KeyObject[],
+  { keys, kept }: Trust,
 ): Promise<string> {
-  const keyId = verifySigned("artifact", manifestBytes, signatures, trusted);
+  const keyId = isKept(manifestBytes, kept)
+    ? "kept"
+    : verifySigned("artifact", manifestBytes, signatures, keys);
   const [{ compatible }, names] = [manifest, await boardNames()];
   if (compatible.length === 0 || compatible.some((name) => names.includes(name))) return keyId;
   throw new TrivetError(
@@ -99,11 +103,49 @@ async function boardNames(): Promise<readonly string[]> {
   return [...text.split(/[\0\n]/).filter(Boolean), ARCHITECTURE];
 }
 
+/** The successions of the keys in the same directory, one on each line. Only the installer writes this file. */
+const SUCCESSIONS = "successions.jsonl";
+
+/** Reads the keys in a directory, and follows their stored successions, and then those that are `offered`. */
+export async function readTrust(
+  directory: string,
+  logger: Logger,
+  offered: readonly string[] = [],
+): Promise<Trust> {
+  return followSuccessions(await readKeys(directory, logger), [
+    ...(await readSuccessions(directory)),
+    ...offered,
+  ]);
+}
+
+/** Stores the `offered` successions that apply to the keys in a directory. Resolves with true if any of them is new. */
+export async function storeSuccessions(
+  directory: string,
+  logger: Logger,
+  offered: readonly string[],
+): Promise<boolean> {
+  const stored = await readSuccessions(directory);
+  const { successions } = await readTrust(
+    directory,
+    logger,
+    offered.filter((each) => !each.includes("\n")),
+  );
+  const added = successions.filter((each) => !stored.includes(each));
+  if (added.length > 0)
+    await replaceFileAt(join(directory, SUCCESSIONS), `${[...stored, ...added].join("\n")}\n`, 0o644);
+  return added.length > 0;
+}
+
+async function readSuccessions(directory: string): Promise<readonly string[]> {
+  const text = await unlessMissing(readFile(join(directory, SUCCESSIONS), "utf8"));
+  return text?.split("\n").filter(Boolean) ?? [];
+}
+
 /**
  * Reads the `*.pem` keys in a directory. A missing directory has no keys. An invalid key file is only logged and skipped, because the
  * artifact that is being installed may contain the fix for that file.
  */
-export async function readTrustedKeys(directory: string, logger: Logger): Promise<readonly KeyObject[]> {
+async function readKeys(directory: string, logger: Logger): Promise<readonly KeyObject[]> {
   const names = (await unlessMissing(readdir(directory))) ?? [];
   const paths = names.filter((name) => name.endsWith(".pem")).map((name) => join(directory, name));
   const keys: KeyObject[] = [];

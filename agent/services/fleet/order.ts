@@ -3,6 +3,7 @@ import * as v from "valibot";
 import { integer, object, type Parsed, parse } from "../../core/config/schema.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { idOfKey, openJson, signJson } from "./signature.ts";
+import { followSuccessions } from "./succession.ts";
 
 /** What a site was before a theft. A thief can forge the site's reports, so this comes from one that head office had received earlier. */
 const THEFT = object({
@@ -47,6 +48,7 @@ export function openOrder(signed: string, grantKey: KeyObject): Order {
 interface Credentials {
   readonly identity: KeyObject;
   readonly grantKey?: KeyObject;
+  readonly successions?: readonly string[];
   readonly order?: string;
 }
 
@@ -57,7 +59,9 @@ interface Credentials {
 export function findThefts(present: Credentials, next: Credentials): readonly Theft[] | null {
   if (next.order === undefined || present.grantKey === undefined || next.identity.equals(present.identity))
     return null;
-  const { keyId, replaced } = openOrder(next.order, present.grantKey);
+  // The broker no longer lets this site in, so it may not have heard that the grant key was replaced.
+  const [grantKey = present.grantKey] = followSuccessions([present.grantKey], next.successions ?? []).keys;
+  const { keyId, replaced } = openOrder(next.order, grantKey);
   const nth = replaced.findIndex((each) => each.keyId === idOfKey(present.identity));
   return nth >= 0 && keyId === idOfKey(next.identity)
     ? replaced.slice(nth).flatMap(({ theft }) => theft ?? [])

@@ -15,7 +15,15 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
  * The kinds of data that are signed with Ed25519 (RFC 8032). Sites sign reports, and head office signs the rest. A signature for one
  * kind is not valid for another.
  */
-type Signed = "artifact" | "channel" | "document" | "grant" | "order" | "report" | "revocations";
+type Signed =
+  | "artifact"
+  | "channel"
+  | "document"
+  | "grant"
+  | "order"
+  | "report"
+  | "revocations"
+  | "succession";
 
 /** Several signatures are allowed because both the old and the new key sign during a key rotation. */
 export const SIGNATURES_MAX = 8;

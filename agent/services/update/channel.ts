@@ -1,5 +1,5 @@
 import type { Settings } from "../../core/config/settings.ts";
-import { readTrustedKeys } from "../fleet/artifact-policy.ts";
+import { readTrust } from "../fleet/artifact-policy.ts";
 import { parseChannel } from "../fleet/document/channel-document.ts";
 import { DOCUMENT_BYTES_MAX, refused } from "../fleet/document/fleet-document.ts";
 import { formatVersion } from "../fleet/document/format-version.ts";
@@ -31,7 +31,7 @@ export async function pollChannel({
     bytes = Buffer.concat([bytes, chunk]);
     if (bytes.length > DOCUMENT_BYTES_MAX) throw refused(`the size exceeds ${DOCUMENT_BYTES_MAX} bytes`);
   }
-  const keys = await readTrustedKeys(settings.artifactKeys, logger);
+  const { keys } = await readTrust(settings.artifactKeys, logger);
   const channel = { url, file: bytes.toString() };
   const { document, signed, signatures } = parseChannel(channel);
   verifySigned("channel", signed, signatures, keys);

@@ -1,6 +1,6 @@
 import { createReadStream } from "node:fs";
 import { request } from "node:http";
-import { pipeline } from "node:stream";
+import { pipeline, Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { responseTo } from "../../platform/async/http-response.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
@@ -22,31 +22,43 @@ export interface InstallerClient {
   install(path: string, request: Pick<InstallRequest, "id" | "sha256">): Promise<unknown>;
 }
 
-/** `wanted` is called for each upload. See `InstallRequest`. */
-export function installerAt(socketPath: string, wanted?: () => InstallRequest["wanted"]): InstallerClient {
+/** What the site's documents say now. */
+interface Desired {
+  /** See `InstallRequest`. */
+  wanted(): InstallRequest["wanted"];
+  /** The successions of the artifact key. The installer gets any new ones before the next request. */
+  successions(): readonly string[];
+}
+
+export function installerAt(socketPath: string, desired?: Desired): InstallerClient {
+  let delivered = "[]";
+  const ask = async (path: string, upload?: string): Promise<Transaction> => {
+    const successions = JSON.stringify(desired?.successions() ?? []);
+    if (successions !== delivered) await call(socketPath, "/successions", Readable.from([successions]));
+    delivered = successions;
+    const body = await call(socketPath, path, upload === undefined ? undefined : createReadStream(upload));
+    if (isTransaction(body)) return body;
+    throw new TrivetError("internal", "The installer's response is not a transaction.");
+  };
   return {
     transaction: () =>
-      call(socketPath, "/transaction").catch((error: unknown) => {
+      ask("/transaction").catch((error: unknown) => {
         if (isTrivetError(error, "not-found")) return null;
         throw error;
       }),
     install: (path, { id, sha256 }) => {
-      const names = wanted?.();
-      return call(
-        socketPath,
-        `/artifact?id=${id}&sha256=${sha256}${names ? `&wanted=${names.join()}` : ""}`,
-        path,
-      );
+      const names = desired?.wanted();
+      return ask(`/artifact?id=${id}&sha256=${sha256}${names ? `&wanted=${names.join()}` : ""}`, path);
     },
   };
 }
 
-async function call(socketPath: string, path: string, upload?: string): Promise<Transaction> {
-  const signal = AbortSignal.timeout(upload ? UPLOAD_MS : RESPONSE_MS);
+async function call(socketPath: string, path: string, upload?: Readable): Promise<unknown> {
+  const signal = AbortSignal.timeout(path.startsWith("/artifact") ? UPLOAD_MS : RESPONSE_MS);
   // `agent: false` disables keep-alive, because an open connection would keep the installer running.
   const sent = request({ socketPath, path, method: upload ? "POST" : "GET", agent: false, signal });
   // Errors here can be ignored, since they also make the request or its response fail.
-  if (upload) pipeline(createReadStream(upload), sent, () => undefined);
+  if (upload) pipeline(upload, sent, () => undefined);
   else sent.end();
   const body = await responseTo(sent, RESPONSE_BYTES_MAX)
     .then(text)
@@ -54,6 +66,6 @@ async function call(socketPath: string, path: string, upload?: string): Promise<
       const message = `cannot reach the installer (${messageOf(cause)}). See: systemctl status trivet-update.socket`;
       throw new TrivetError("installer-unreachable", message, { cause });
     });
-  if (isTransaction(body)) return body;
+  if (body !== null && !("code" in body)) return body;
   throw new TrivetError(parseErrorCode(String(body?.["code"])), String(body?.["error"]));
 }

@@ -4,7 +4,7 @@ import type { Task } from "../../platform/async/scope.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { hashFile, type Manifest, openArtifact, verifyFiles } from "../fleet/artifact.ts";
-import { checkArtifact, readTrustedKeys } from "../fleet/artifact-policy.ts";
+import { checkArtifact, readTrust } from "../fleet/artifact-policy.ts";
 import type { ArtifactCache } from "./artifact-cache.ts";
 import type { Release, Wanted } from "./site-state.ts";
 import type { WebContext } from "./web.ts";
@@ -32,6 +32,8 @@ export interface Job {
 interface StagingOptions extends WebContext {
   readonly cache: ArtifactCache;
   readonly settings: Pick<Settings, "artifactKeys">;
+  /** Returns the fleet's successions of the artifact key, which the installer may not have stored yet. */
+  readonly successions: () => readonly string[];
 }
 
 const [RETRY_MS, DAY_MS] = [60_000, 86_400_000];
@@ -104,14 +106,14 @@ export class Staging {
   }
 
   async #stage(wanted: Wanted, signal: AbortSignal): Promise<Staged> {
-    const { cache, settings, access, logger } = this.#options;
+    const { cache, settings, access, successions, logger } = this.#options;
     const path = await cache.fetch(wanted, { access: access(), signal });
     const file = createReadStream(path);
     try {
       const artifact = await openArtifact(file);
       const { manifest } = artifact;
       const { name, version, number } = manifest;
-      await checkArtifact(artifact, await readTrustedKeys(settings.artifactKeys, logger));
+      await checkArtifact(artifact, await readTrust(settings.artifactKeys, logger, successions()));
       if (name !== wanted.name)
         throw new TrivetError("refused", `The artifact is named ${name}, not ${wanted.name}.`);
       await verifyFiles(artifact);

@@ -12,7 +12,7 @@ import type { Updater, UpdaterOptions } from "./updater.ts";
 const OBJECTS = { kind: "update", limit: 1 } as const;
 
 /**
- * The only update code that every agent loads. It loads `Updater` on demand: when a document names software, when the box has an update
+ * The only update code that every agent loads. It loads `Updater` on demand: when a document names software or replaces the artifact key, when the box has an update
  * channel, when the fleet's settings need a restart, or when the store has a `SiteState`.
  */
 export class UpdateService implements Service {
@@ -67,7 +67,10 @@ export class UpdateService implements Service {
     const layers = documents.flatMap((each) => [each, ...(each?.rules ?? []).map(({ set }: Rule) => set)]);
     const { settings, live, manager } = this.#options;
     const isNeeded =
-      layers.some((layer) => layer?.software) || settings.updateChannel || (manager && live.pending);
+      layers.some((layer) => layer?.software) ||
+      this.#fleet?.documents.fleet?.successions?.artifact ||
+      settings.updateChannel ||
+      (manager && live.pending);
     if (!isNeeded && this.#records.all.size === 0 && this.#updater === null) return;
     const { Updater } = await import("./updater.ts");
     this.#updater ??= new Updater(this.#options);

@@ -104,9 +104,10 @@ export class Updater {
     this.#options = options;
     const { settings, dataPath, status, objects, scope } = options;
     const context = { ...options, access: () => this.#fleet?.enrolment ?? null };
+    const successions = () => this.#successions;
     const directory = join(dataPath, "artifacts");
     this.#cache = new ArtifactCache({ ...options, directory, peers: () => this.#peers });
-    this.#staging = new Staging({ ...context, cache: this.#cache });
+    this.#staging = new Staging({ ...context, cache: this.#cache, successions });
     const turnOptions = {
       ...options,
       nodeName: settings.name,
@@ -117,7 +118,10 @@ export class Updater {
     };
     this.#turns = new Turns({
       ...turnOptions,
-      installer: installerAt(settings.installerSocket, () => this.#goal?.wanted.map(({ name }) => name)),
+      installer: installerAt(settings.installerSocket, {
+        wanted: () => this.#goal?.wanted.map(({ name }) => name),
+        successions,
+      }),
       isOwn: ({ name }) => name !== SETTINGS_RELEASE,
       candidates: () => this.#plan?.candidates ?? [],
       obstacle: () => this.#obstacle(status()),
@@ -153,7 +157,10 @@ export class Updater {
   follow(fleet: SiteFleet | null, state: Uint8Array | undefined): void {
     const { settings, status } = this.#options;
     if (this.#channelUrl !== settings.updateChannel) this.#channelPolls.wake();
+    const before = this.#successions.join();
     [this.#fleet, this.#channelUrl] = [fleet, settings.updateChannel];
+    // The installer must stop trusting a replaced key now, and not only at the next update.
+    if (before !== this.#successions.join()) this.#installerPolls.wake();
     this.#goal = null;
     this.#guarded(() => {
       this.#goal = findGoal(parseState(state), fleet, status());
@@ -230,6 +237,8 @@ export class Updater {
     const [node, { channel, installer }] = [settings.name, this.#faults];
     if (installer && state.turn?.nodeId === nodeId && state.turn.release.name !== SETTINGS_RELEASE)
       yield changeProblem("an-update-is-stuck", "turn", messageOf(installer), node);
+    if (installer && this.#successions.length > 0 && !isTrivetError(installer, "installer-unreachable"))
+      yield changeProblem("an-update-is-stuck", "artifact key", messageOf(installer), node);
     for (const why of this.#workloads?.problems ?? [])
       yield changeProblem("an-update-is-stuck", "workloads", why, node);
     const isRefused = isTrivetError(channel, "document-refused", "untrusted");
@@ -238,6 +247,10 @@ export class Updater {
     if (channelExpiresMs === null || clock.wallMs() < channelExpiresMs) return;
     const why = `its newest file was valid until ${new Date(channelExpiresMs).toISOString()}, so updates may be missing`;
     yield changeProblem("the-update-channel-has-expired", "channel", why);
+  }
+
+  get #successions(): readonly string[] {
+    return this.#fleet?.documents.fleet?.successions?.artifact ?? [];
   }
 
   /** What the other reachable boxes announce, by node id. */

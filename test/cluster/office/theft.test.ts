@@ -97,8 +97,8 @@ for (const engine of ENGINES)
       WAIT_MS,
       async () => carrier.lines.some((line) => line.includes("credentials replaced")) || null,
     );
-    const nodes = JSON.parse(await operate(shop.box, "node", "list", "--json"));
-    t.strictSame(nodes.map(({ name }: { name: string }) => name).sort(), ["till", "till-2"]);
+    // A removed node stays in the list until it counts as down.
+    await office.until(`node list --api ${shop.box.url}`, /^(?!.*printer).*\btill .*\btill-2 /s);
     const keyOf = async ({ directory }: typeof intruder) =>
       (await runTrivet(["key", "show", "--data", directory])).stdout;
     t.not(await keyOf(intruder), await keyOf(shop.box), "the thief's box lacks the new cluster key");

@@ -38,8 +38,11 @@ for (const [engine, database] of Object.entries(databases))
     const store = new OfficeStore(database, "shop", systemClock);
     const rows = async (sql: string) =>
       (await store.transaction(({ query }) => query(sql))).map((row) => row.join(" "));
-    /** Returns a function that sends the next messages of a site's timeline. A payload that is not text is sent as JSON. */
-    const siteOf = (site: string, header: Partial<Batch> = {}) => {
+    /**
+     * Returns a function that sends the next messages of a site's timeline. A payload that is not text is sent as JSON. The default
+     * slice is the shortest, which interrupts the work wherever that is possible.
+     */
+    const siteOf = (site: string, header: Partial<Batch> = {}, sliceMs = 0) => {
       let last = 0;
       return async (
         table: string,
@@ -51,9 +54,8 @@ for (const [engine, database] of Object.entries(databases))
           text: typeof payload === "string" ? payload : JSON.stringify(payload),
         }));
         const batch = { ...USUAL, ...header, last, messages, ...more };
-        // The shortest slice interrupts the work wherever that is possible.
         for (;;) {
-          const [outcome] = (await store.store([{ site, keys: FIRST_KEY, batch }], 0)).outcomes;
+          const [outcome] = (await store.store([{ site, keys: FIRST_KEY, batch }], sliceMs)).outcomes;
           if (outcome?.receipt) return outcome.receipt;
         }
       };
@@ -71,7 +73,7 @@ for (const [engine, database] of Object.entries(databases))
     });
 
     await t.test("a site may create only so many tables and columns", async (t) => {
-      const [many, wide] = [siteOf("many"), siteOf("wide")];
+      const [many, wide] = [siteOf("many", {}, 60_000), siteOf("wide", {}, 60_000)];
       for (let nth = 1; nth <= 100; nth++) await many(`t${nth}`, [reset("id")]);
       t.match(await many("t101", [reset("id")]), { problem: /t101, because this site has created too many/ });
       await rows("UPDATE trivet_stream SET created_tables = 0, created_columns = 0 WHERE site = 'many'");
@@ -366,7 +368,11 @@ for (const [engine, database] of Object.entries(databases))
         fc.constantFrom("1e999999", `${"[".repeat(50_000)}${"]".repeat(50_000)}`, "\0", '"\\ud800"', "{"),
       );
       const sites = ["a", "b"].map((timeline) =>
-        siteOf("fuzz", { timeline, ancestors: [{ timeline: "a", id: 2 ** 50 }] }),
+        siteOf(
+          "fuzz",
+          { timeline, ancestors: [{ timeline: "a", id: 2 ** 50 }] },
+          timeline === "a" ? 60_000 : 5,
+        ),
       );
       const table = fc.oneof({ arbitrary: fc.constant("fuzz"), weight: 5 }, { arbitrary: text, weight: 1 });
       const property = fc.asyncProperty(

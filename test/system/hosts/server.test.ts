@@ -62,6 +62,53 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     t.equal(await sh(box, "dpkg-query --show till"), "till\t1");
   });
 
+  await t.test("the collector's service has a user of its own, with only its own key", async (t) => {
+    const asRoot = (command: string) => sh(office, `cd /home/ana/shop; ${command}`);
+    const query = "trivet fleet sql 'SELECT site FROM trivet_site'";
+    await atDesk("timeout 10 trivet fleet collect || true");
+    await t.rejects(atDesk("trivet fleet collect --install"), /must run as root/);
+    t.match(
+      await asRoot("trivet fleet collect --install"),
+      /Moved the data.*is running as the user trivet-collector/s,
+    );
+    await office.shutDown();
+    await office.boot();
+    await eventually("it has the site", async () => /0421/.test(await asRoot(query)) || null);
+    await t.rejects(atDesk(query), /Put sudo before/);
+    t.equal(
+      await sh(office, "stat -c %U /proc/$(systemctl show -P MainPID trivet-collector)"),
+      "trivet-collector",
+    );
+    const readable =
+      "find /etc/trivet-collector /home -readable -type f '(' -name '*.key' -o -name '*.password' ')' | sort";
+    t.equal(
+      await sh(office, `runuser --user trivet-collector -- sh -c "cd /; ${readable}" 2>/dev/null`),
+      "/etc/trivet-collector/secrets/collector.key\n/etc/trivet-collector/secrets/collector.password",
+    );
+    await atDesk("trivet site create 0007");
+    await eventually(
+      "it notices a new site",
+      async () => /sites=2/.test(await sh(office, "journalctl -u trivet-collector")) || null,
+    );
+    t.match(await sh(office, "ls /var/lib/trivet-collector/published"), "fleet.json");
+  });
+
+  await t.test("the sites follow a new CA", async (t) => {
+    await atDesk("trivet fleet rekey ca");
+    await install();
+    t.match(await atDesk("trivet fleet publish"), "Saved the broker's new CA");
+    await eventually(
+      "the site has it",
+      async () => /Switched to a new/.test(await sh(box, "journalctl -u trivet")) || null,
+    );
+    await atDesk(MAKE_PACKAGE.replaceAll(/(?<=Version: |till_)1/g, "2"));
+    await atDesk("trivet fleet rekey artifact");
+    t.equal(
+      await atDesk("trivet update deploy till_2_all.deb --steps 100 --soak 0s"),
+      "All sites are updated.",
+    );
+  });
+
   await t.test("rekey ends the connection that has the old password", async (t) => {
     await atDesk("trivet site rekey 0421");
     await eventually("the site is locked out", async () =>

@@ -5,6 +5,7 @@ import { didYouMean } from "../../../core/config/config-error.ts";
 import { lockDirectory } from "../../../core/membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import type { FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
 import type { ReplacedKey } from "../../../services/fleet/order.ts";
 import { idOfKey, parseTrustedKey } from "../../../services/fleet/signature.ts";
 import type { Grant } from "../../../services/fleet/tunnel/grant.ts";
@@ -24,6 +25,8 @@ export interface Fleet {
   readonly operators: readonly string[];
   /** The public key that signs grants and orders, as PEM. */
   readonly grantKey: string;
+  /** The successions of the grant key and the artifact key. Each fleet-wide document carries them. Absent if there are none. */
+  readonly successions?: NonNullable<FleetDocument["successions"]>;
   /** The grants that have been issued, oldest first. */
   readonly grants: readonly IssuedGrant[];
   /** Keyed by site id. */

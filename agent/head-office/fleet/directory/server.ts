@@ -1,4 +1,11 @@
-import { generateKeyPairSync, pbkdf2Sync, randomBytes } from "node:crypto";
+import {
+  createPrivateKey,
+  createPublicKey,
+  generateKeyPairSync,
+  type KeyObject,
+  pbkdf2Sync,
+  randomBytes,
+} from "node:crypto";
 import { existsSync } from "node:fs";
 import { chmod, mkdir, readFile } from "node:fs/promises";
 import { isIPv6 } from "node:net";
@@ -7,7 +14,8 @@ import { UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
 import { isLoopbackHost } from "../../../core/config/setting-kind.ts";
 import { ALWAYS } from "../../../core/tls/authority.ts";
-import { signCertificate, toPem } from "../../../core/tls/sign-certificate.ts";
+import { parseCertificates } from "../../../core/tls/server-trust.ts";
+import { keyIdOf, signCertificate, toPem } from "../../../core/tls/sign-certificate.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../../platform/listen.ts";
 import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
@@ -23,6 +31,7 @@ export const SERVER = "server";
 /** The directory that the web server serves. */
 export const UPDATES = `${SERVER}/updates`;
 const [PASSWORDS, ACL] = [`${SERVER}/mosquitto.passwd`, `${SERVER}/mosquitto.acl`];
+const [CA_KEY, TLS_CERTIFICATE] = [secretPath("ca.key"), `${SERVER}/tls.crt`];
 export const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
 const [BROKER_PORT, WEB_PORT] = [8883, 8443];
 const PATH_BYTES = 16;
@@ -73,32 +82,55 @@ export async function writeServer(
   await mkdir(UPDATES);
   await chmod(UPDATES, 0o755);
   await replaceFileAt(PASSWORDS, withLogins("", logins), SECRET_MODE);
-  const authorities = await writeCertificates(fleet, host);
+  const authorities = await writeCertificates(fleet, [host], null);
   return { broker: formatUrl("mqtts", host, BROKER_PORT), authorities, updates: updates.href };
 }
 
+/**
+ * Replaces the CA and the server's key, and resolves with the new CA's certificate. The old CA cross-signs the new one, and the server
+ * presents all such certificates, so a site that knows only an earlier CA still connects. Throws a `UsageError` without the old CA's key.
+ */
+export function replaceAuthority(fleet: string): Promise<string> {
+  const [leaf, ...chain] = parseCertificates(readTextFile(TLS_CERTIFICATE)) ?? [];
+  const privateKey = existsSync(CA_KEY) ? createPrivateKey(readTextFile(CA_KEY)) : null;
+  const old = privateKey && toAuthority(fleet, { privateKey, publicKey: createPublicKey(privateKey) });
+  // After an interrupted run, the key has signed the first certificate of the chain.
+  if (!old || !leaf || ![leaf, chain[0]].some((each) => each?.verify(old.publicKey)))
+    throw new UsageError(
+      `${CA_KEY} is missing, or has not signed ${TLS_CERTIFICATE}. Only the old CA can vouch for a new one`,
+    );
+  const names = (leaf.subjectAltName ?? "").split(", ").map((name) => name.replace(/^[^:]*:/, ""));
+  return writeCertificates(fleet, names, { old, chain: chain.join("") });
+}
+
 /** Creates a CA and the server's certificate, and resolves with the CA's certificate. Neither expires, since no one would renew them. */
-async function writeCertificates(fleet: string, host: string): Promise<string> {
+async function writeCertificates(
+  fleet: string,
+  names: readonly string[],
+  before: { readonly old: ReturnType<typeof toAuthority>; readonly chain: string } | null,
+): Promise<string> {
   const newKeys = () => generateKeyPairSync("ec", { namedCurve: "prime256v1" });
-  const [own, server] = [newKeys(), newKeys()];
-  const authority = { ...own, name: { organization: fleet, commonName: "Trivet fleet authority" } };
-  const authorityCertificate = toPem(
-    signCertificate(
-      { subject: authority.name, publicKey: own.publicKey, use: "authority", ...ALWAYS },
-      authority,
-    ),
-  );
+  const [authority, server] = [toAuthority(fleet, newKeys()), newKeys()];
+  const own = { subject: authority.name, publicKey: authority.publicKey, use: "chain", ...ALWAYS } as const;
   const subject = { organization: fleet, commonName: "Trivet fleet server" };
-  const certificate = signCertificate(
-    { subject, publicKey: server.publicKey, names: [host], use: "node", ...ALWAYS },
+  const leaf = signCertificate(
+    { subject, publicKey: server.publicKey, names, use: "node", ...ALWAYS },
     authority,
   );
+  const chain = before === null ? "" : toPem(signCertificate(own, before.old)) + before.chain;
+  const certificate = toPem(signCertificate(own, authority));
   const pem = { type: "pkcs8", format: "pem" } as const;
-  await replaceFileAt(secretPath("ca.key"), `${own.privateKey.export(pem)}`, SECRET_MODE);
-  await replaceFileAt(join(SERVER, "ca.crt"), authorityCertificate);
   await replaceFileAt(join(SERVER, "tls.key"), `${server.privateKey.export(pem)}`, SECRET_MODE);
-  await replaceFileAt(join(SERVER, "tls.crt"), toPem(certificate));
-  return authorityCertificate;
+  await replaceFileAt(TLS_CERTIFICATE, toPem(leaf) + chain);
+  await replaceFileAt(join(SERVER, "ca.crt"), certificate);
+  await replaceFileAt(CA_KEY, `${authority.privateKey.export(pem)}`, SECRET_MODE);
+  return certificate;
+}
+
+/** Each CA has a name of its own, or OpenSSL would take a cross-signed certificate for a self-signed one. */
+function toAuthority(fleet: string, keys: Readonly<Record<"privateKey" | "publicKey", KeyObject>>) {
+  const commonName = `Trivet fleet authority ${keyIdOf(keys.publicKey).toString("hex", 0, 4)}`;
+  return { ...keys, name: { organization: fleet, commonName } };
 }
 
 /** Throws a `UsageError` if the fleet has a server whose directory is not here. Call this before writing anything. */

@@ -268,6 +268,10 @@ export const FLEET_DOCUMENT = v.pipe(
         `must be a list of 1 to ${SIGNATURES_MAX} Ed25519 public keys`,
       ),
     ),
+    successions: optional(
+      "The statements that replace the grant key and the artifact key, oldest first. Trivet copies them from fleet.json when you publish.",
+      object({ grant: v.exactOptional(v.array(v.string())), artifact: v.exactOptional(v.array(v.string())) }),
+    ),
     broker: optional(
       "The broker that the sites should move to. A site switches only after it has received a document from the new broker.",
       NEXT_BROKER,

@@ -14,6 +14,7 @@ import {
 } from "../document/fleet-document.ts";
 import { formatVersion } from "../document/format-version.ts";
 import { findSigners, idOfKey, parseSignedJson, parseTrustedKey, type SignedJson } from "../signature.ts";
+import { followSuccessions } from "../succession.ts";
 import { appTexts } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 
@@ -120,7 +121,7 @@ export function documentContents({ documents: { fleet, site } }: StoredFleet): S
 export interface Admission {
   /** The accepted documents, which the caller must store. */
   readonly documents: Documents;
-  /** The enrolment with the operator's new keys, or null if the keys are unchanged. */
+  /** The enrolment with head office's new keys, or null if the keys are unchanged. */
   readonly enrolmentText: string | null;
   /** For each offered document, the reason for rejecting it, or null if it was not rejected. */
   readonly faults: ReadonlyMap<DocumentName, string | null>;
@@ -167,7 +168,25 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
       faults.set(name, messageOf(error));
     }
   }
-  return { documents, enrolmentText, faults };
+  const successions = withSuccessions(enrolmentText ?? known.enrolmentText, known.enrolment, fleet);
+  return { documents, enrolmentText: successions ?? enrolmentText, faults };
+}
+
+/** Returns the enrolment text with the document's successions of the grant key, or null if none of them is new. */
+function withSuccessions(
+  enrolmentText: string,
+  { grantKey, successions: stored = [] }: Enrolment,
+  document: FleetDocument | null,
+): string | null {
+  if (grantKey === undefined || document?.successions?.grant === undefined) return null;
+  const { successions } = followSuccessions([grantKey], [...stored, ...document.successions.grant]);
+  const added = successions.filter((each) => !stored.includes(each));
+  if (added.length === 0) return null;
+  return JSON.stringify({
+    ...JSON.parse(enrolmentText),
+    successions: [...stored, ...added],
+    isFromFile: undefined,
+  });
 }
 
 function assertDecryptable(documents: SiteDocuments, enrolment: Enrolment): void {

@@ -6,6 +6,7 @@ import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { parseSigningKey, parseTrustedKey } from "../signature.ts";
+import { followSuccessions } from "../succession.ts";
 
 const PUBLIC_KEY = converted("an Ed25519 public key in PEM format", (pem) => parseTrustedKey(pem, "The key"));
 
@@ -39,20 +40,28 @@ const ENROLMENT = object({
   operators: v.pipe(v.array(PUBLIC_KEY), v.nonEmpty("must list at least one key")),
   /** The site's private key. It signs the site's reports and messages, and decrypts sealed values, and identifies the site in tunnels. */
   identity: converted("an Ed25519 private key in PEM format", (pem) => parseSigningKey(pem, "The key")),
-  /** The public key with which grants and orders must be signed. No document can change it. Without one, the site accepts no tunnel. */
+  /** The public key with which grants and orders must be signed. Only a succession can change it. Without one, the site accepts no tunnel. */
   grantKey: v.exactOptional(PUBLIC_KEY),
+  /** The successions of the grant key. `parseEnrolment` follows them. */
+  successions: v.exactOptional(v.array(v.string())),
   /** The signed `Order` to replace the site's earlier credentials with these. */
   order: v.exactOptional(v.string()),
   /** A random id that each `join` adds. A new id forces a reconnect, and `NodeFleetStatus.tried` uses it to identify that attempt. */
   joinId: v.exactOptional(v.string()),
 });
-export type Enrolment = Parsed<typeof ENROLMENT>;
+export type Enrolment = Parsed<typeof ENROLMENT> & {
+  /** The grants of earlier keys that stay valid; see `Trust.kept`. */
+  readonly keptGrants?: readonly string[];
+};
 
 /** Throws `enrolment-unusable`. */
 export function parseEnrolment(siteFile: string): Enrolment {
   const found = parseJsonObject(siteFile);
   if (found === null) throw unusable("expected a JSON object");
-  return parse(ENROLMENT, found, unusable);
+  const enrolment = parse(ENROLMENT, found, unusable);
+  if (enrolment.grantKey === undefined || enrolment.successions === undefined) return enrolment;
+  const { keys, kept } = followSuccessions([enrolment.grantKey], enrolment.successions);
+  return { ...enrolment, grantKey: keys[0] ?? enrolment.grantKey, keptGrants: kept };
 }
 
 function unusable(reason: string): TrivetError {

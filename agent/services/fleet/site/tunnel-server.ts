@@ -227,9 +227,13 @@ export class TunnelServer {
   }
 
   /** Resolves with the grant if it is genuine, and belongs to the key that the operator has proved to own. */
-  async #authenticate(hello: Hello, keyId: string | undefined, { grantKey }: Enrolment): Promise<Grant> {
+  async #authenticate(
+    hello: Hello,
+    keyId: string | undefined,
+    { grantKey, keptGrants }: Enrolment,
+  ): Promise<Grant> {
     if (grantKey === undefined) throw refused("The site's credentials have no grant key.");
-    const grant = openGrant(hello.grant, grantKey);
+    const grant = openGrant(hello.grant, grantKey, keptGrants);
     if (grant.keyId !== keyId) throw refused(`The grant of ${grant.name} belongs to another key.`);
     await this.#site.revocations.loaded;
     return grant;

@@ -3,7 +3,8 @@ import * as v from "valibot";
 import { integer, object, type Parsed, parse, text } from "../../../core/config/schema.ts";
 import { ROLES } from "../../../core/security/access-tokens.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { openJson, signJson } from "../signature.ts";
+import { openJson, parseSignedJson, signJson, verifySigned } from "../signature.ts";
+import { isKept, type Trust } from "../succession.ts";
 
 export const GRANT_ID_BYTES = 8;
 export const GRANT_ID = text("16 hex digits", /^[0-9a-f]{16}$/);
@@ -35,9 +36,11 @@ export function signGrant(grant: Grant, grantKey: KeyObject): string {
   return signJson("grant", grant, [grantKey]).toString();
 }
 
-/** Verifies the signature, but not the grant's validity. Throws `untrusted` or `malformed-message`. */
-export function openGrant(signed: string, grantKey: KeyObject): Grant {
-  return open("grant", GRANT, Buffer.from(signed), [grantKey]).content;
+/** Verifies the signature, unless the grant is in `kept`, but not the grant's validity. Throws `untrusted` or `malformed-message`. */
+export function openGrant(text: string, grantKey: KeyObject, kept: Trust["kept"] = []): Grant {
+  const { content, signed, signatures } = parseSignedJson(Buffer.from(text), malformed("grant"));
+  if (!isKept(signed, kept)) verifySigned("grant", signed, signatures, [grantKey]);
+  return parse(GRANT, content, malformed("grant"));
 }
 
 export function signRevocations(revocations: RevocationList, fleetKey: KeyObject): Buffer {
@@ -46,16 +49,10 @@ export function signRevocations(revocations: RevocationList, fleetKey: KeyObject
 
 /** Returns the list and the id of its signer. Throws `untrusted` or `malformed-message`. */
 export function openRevocations(signed: Uint8Array, fleetKeys: readonly KeyObject[]) {
-  return open("revocations", REVOCATION_LIST, signed, fleetKeys);
+  const { content, keyId } = openJson("revocations", signed, fleetKeys, malformed("revocations"));
+  return { content: parse(REVOCATION_LIST, content, malformed("revocations")), keyId };
 }
 
-function open<Schema extends v.GenericSchema>(
-  what: "grant" | "revocations",
-  schema: Schema,
-  signed: Uint8Array,
-  keys: readonly KeyObject[],
-) {
-  const malformed = (fault: string) => new TrivetError("malformed-message", `Invalid ${what}: ${fault}.`);
-  const { content, keyId } = openJson(what, signed, keys, malformed);
-  return { content: parse(schema, content, malformed), keyId };
+function malformed(what: string): (fault: string) => TrivetError {
+  return (fault) => new TrivetError("malformed-message", `Invalid ${what}: ${fault}.`);
 }

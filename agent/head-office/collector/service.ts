@@ -1,0 +1,193 @@
+import { execFile } from "node:child_process";
+import { existsSync } from "node:fs";
+import { mkdir, rename, rm, symlink } from "node:fs/promises";
+import { join, resolve } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
+import { promisify } from "node:util";
+import { type FlagSpec, type ParsedArguments, printLines, UsageError } from "../../cli/command.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { DEFAULT_FILE, readSqliteFile } from "../database/sqlite-file.ts";
+import { PUBLISHED } from "../fleet/broker/published.ts";
+import { FLEET_FILE, knownFleet } from "../fleet/directory/fleet-file.ts";
+import { COLLECTOR_KEY, passwordPath, SECRETS } from "../fleet/directory/secrets.ts";
+
+/**
+ * The collector parses what any site sends, so it must not run as the user who has the signing keys. As a service, it has a user of its
+ * own, and a fleet directory of its own with only its key and its password.
+ */
+const NAME = "trivet-collector";
+const [CONFIG, STATE, UNITS] = [`/etc/${NAME}`, `/var/lib/${NAME}`, "/etc/systemd/system"];
+const DATABASE = join(STATE, DEFAULT_FILE);
+/** The flags that name a file. The service gets a copy. */
+const FILE_FLAGS = ["token-file", "broker-ca", "client-cert", "client-key"];
+const PLAIN_FLAGS = ["http", "part", "site-quota", "proxy"];
+/** The service counts as started if it is still running after this time. */
+const START_MS = 5_000;
+
+export const INSTALL_FLAG: FlagSpec = {
+  name: "install",
+  doc: `as root: run it with these flags as the systemd service ${NAME}, whose user cannot read your other keys`,
+};
+
+/** Installs the service, or replaces its flags and keys, and starts it. Rejects with a `UsageError` or `command-failed`. */
+export async function installService(args: ParsedArguments): Promise<void> {
+  if (process.getuid?.() !== 0 || !existsSync("/run/systemd/system"))
+    throw new UsageError("--install needs systemd, and must run as root. Put sudo before the command");
+  const { fleet } = knownFleet();
+  COLLECTOR_KEY.read(args);
+  const into = args.text("into") ?? process.env["TRIVET_FLEET_INTO"] ?? DATABASE;
+  if (args.has("into") && !into.includes("://"))
+    throw new UsageError(
+      `With --install, --into must be a postgres:// URL. Without it, the service uses ${DATABASE}`,
+    );
+  const installed = join(CONFIG, FLEET_FILE);
+  if (existsSync(installed) && JSON.parse(readTextFile(installed)).fleet !== fleet)
+    throw new UsageError(
+      `This machine runs the collector of another fleet. To replace that one, remove ${CONFIG} and ${STATE} first`,
+    );
+
+  await replaceFileAt(`/usr/lib/sysusers.d/${NAME}.conf`, `u ${NAME} - "Trivet collector" ${STATE}\n`, 0o644);
+  await run("systemd-sysusers", `${NAME}.conf`);
+  await writeConfig(args, into);
+  const isMoved = into === DATABASE && (await adoptDatabase());
+  const flags = [
+    ...FILE_FLAGS.filter(args.has).map((name) => `--${name}=${SECRETS}/${name}`),
+    ...PLAIN_FLAGS.filter(args.has).map((name) => `--${name}=${args.text(name)}`),
+  ];
+  await replaceFileAt(`${UNITS}/${NAME}.service`, collectorUnit(fleet, flags), 0o644);
+  await replaceFileAt(`${UNITS}/${NAME}-sync.service`, syncUnit(fleet), 0o644);
+  await start();
+  printLines([
+    ...(isMoved ? [`Moved the data to ${DATABASE}. You can delete ${DEFAULT_FILE}.old.`] : []),
+    `The collector is running as the user ${NAME}. To read its log, run: sudo journalctl -u ${NAME}`,
+  ]);
+}
+
+/**
+ * Returns the path of the service's database, or null if there is no such service. For root, this process then continues as the service's
+ * user, because a collector that has been taken over could have replaced the file with a link to any other. Throws a `UsageError` for others.
+ */
+export function enterServiceDatabase(): string | null {
+  if (!existsSync(STATE)) return null;
+  if (process.getuid?.() !== 0)
+    throw new UsageError(`${DATABASE} belongs to the service ${NAME}. Put sudo before the command`);
+  process.setgroups?.([]);
+  process.setgid?.(NAME);
+  process.setuid?.(NAME);
+  process.chdir(STATE);
+  return DATABASE;
+}
+
+/** Root owns this directory, so the service can change none of it. */
+async function writeConfig(args: ParsedArguments, into: string): Promise<void> {
+  const password = passwordPath("collector");
+  const variables = { TRIVET_FLEET_INTO: into, TRIVET_FLEET_BROKER: args.text("broker") ?? "" };
+  const files = {
+    [FLEET_FILE]: readTextFile(FLEET_FILE),
+    [COLLECTOR_KEY.defaultPath]: readTextFile(args.text(COLLECTOR_KEY.name) ?? COLLECTOR_KEY.defaultPath),
+    ...(existsSync(password) && { [password]: readTextFile(password) }),
+    ...Object.fromEntries(
+      FILE_FLAGS.filter(args.has).map((name) => [`${SECRETS}/${name}`, readTextFile(args.text(name) ?? "")]),
+    ),
+    // These URLs may have passwords, which any user could read in a unit or a command line.
+    environment: Object.entries(variables)
+      .map(([name, value]) => `${name}=${JSON.stringify(value)}\n`)
+      .join(""),
+  };
+  await rm(CONFIG, { recursive: true, force: true });
+  await mkdir(join(CONFIG, SECRETS), { recursive: true, mode: 0o700 });
+  for (const [path, text] of Object.entries(files)) await replaceFileAt(join(CONFIG, path), text, 0o600);
+  await symlink(join(STATE, PUBLISHED), join(CONFIG, PUBLISHED));
+  await run("chgrp", "--recursive", NAME, CONFIG);
+  await run("chmod", "--recursive", "g+rX", CONFIG);
+}
+
+/** Gives a new service the database of a collector that was run by hand, whose purged and gone rows no site can send again. */
+async function adoptDatabase(): Promise<boolean> {
+  if (!existsSync(DEFAULT_FILE) || existsSync(STATE)) return false;
+  const unfinished = `${STATE}.new`;
+  await rm(unfinished, { recursive: true, force: true });
+  await mkdir(unfinished, { mode: 0o700 });
+  await readSqliteFile(DEFAULT_FILE, async (file) =>
+    file.run(`VACUUM INTO ${quoteText(join(unfinished, DEFAULT_FILE))}`),
+  );
+  await run("chown", "--recursive", `${NAME}:`, unfinished);
+  await rename(unfinished, STATE);
+  await rename(DEFAULT_FILE, `${DEFAULT_FILE}.old`);
+  return true;
+}
+
+async function start(): Promise<void> {
+  await run("systemctl", "daemon-reload");
+  await run("systemctl", "enable", NAME);
+  // If this fails, the log below says why.
+  await run("systemctl", "restart", NAME, `${NAME}-sync`).catch(() => undefined);
+  await delay(START_MS);
+  const state = await run("systemctl", "show", "--property=SubState,NRestarts", NAME);
+  if (/^SubState=running$/m.test(state) && /^NRestarts=0$/m.test(state)) return;
+  const log = await run("journalctl", "--no-pager", "--lines=10", `--unit=${NAME}`);
+  throw new TrivetError(
+    "command-failed",
+    `${log}${NAME} does not start. Stop any collector that you have started by hand, and check that Node and Trivet are not in a home directory. Then run this command again.`,
+  );
+}
+
+function collectorUnit(fleet: string, flags: readonly string[]): string {
+  return `[Unit]
+Description=Collector of the Trivet fleet ${fleet}
+After=network.target
+Wants=${NAME}-sync.service
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+User=${NAME}
+WorkingDirectory=${CONFIG}
+EnvironmentFile=${CONFIG}/environment
+StateDirectory=${NAME} ${NAME}/${PUBLISHED}
+StateDirectoryMode=0700
+ExecStart=${commandLine(process.execPath, process.argv[1] ?? "", "fleet", "collect", ...flags)}
+Restart=always
+RestartSec=5
+
+CapabilityBoundingSet=
+NoNewPrivileges=yes
+PrivateDevices=yes
+PrivateTmp=yes
+ProtectHome=yes
+ProtectSystem=strict
+
+[Install]
+WantedBy=multi-user.target
+`;
+}
+
+/** A path unit would miss a change that is made while the previous one is being copied. */
+function syncUnit(fleet: string): string {
+  const copy = `install --group=${NAME} --mode=640 "$1" "$2.new" && mv "$2.new" "$2"`;
+  const loop = `while sleep 2; do cmp --silent "$1" "$2" || { ${copy}; }; done`;
+  return `[Unit]
+Description=Passes new sites of the Trivet fleet ${fleet} on to its collector
+PartOf=${NAME}.service
+
+[Service]
+ExecStart=${commandLine("/bin/sh", "-c", loop, "sh", resolve(FLEET_FILE), join(CONFIG, FLEET_FILE))}
+Restart=always
+RestartSec=2
+`;
+}
+
+/** Quotes the words as systemd.service(5) requires. */
+function commandLine(...words: readonly string[]): string {
+  return words.map((word) => JSON.stringify(word).replace(/[%$]/g, "$&$&")).join(" ");
+}
+
+async function run(program: string, ...args: readonly string[]): Promise<string> {
+  const { stdout } = await promisify(execFile)(program, args).catch((cause: unknown) => {
+    throw new TrivetError("command-failed", messageOf(cause).trim(), { cause });
+  });
+  return stdout;
+}

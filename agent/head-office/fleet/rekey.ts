@@ -1,0 +1,140 @@
+import { createReadStream, existsSync } from "node:fs";
+import { rename, rm } from "node:fs/promises";
+import { basename, join } from "node:path";
+import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { writeSigningKey } from "../../cli/commands/key.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { count } from "../../platform/text/count.ts";
+import { hashFile, openArtifact } from "../../services/fleet/artifact.ts";
+import {
+  type FleetDocument,
+  type SoftwareEntry,
+  signDocument,
+} from "../../services/fleet/document/fleet-document.ts";
+import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
+import { followSuccessions, signSuccession } from "../../services/fleet/succession.ts";
+import type { FleetBroker } from "./broker/fleet-broker.ts";
+import { publicPem, withBroker } from "./broker/with-broker.ts";
+import { recordAtDesk } from "./directory/desk-log.ts";
+import { DOCUMENT_FILE, editDocument } from "./directory/document-file.ts";
+import { FLEET_FILE, knownFleet, writeFleet } from "./directory/fleet-file.ts";
+import { artifactKeyFlag, GRANT_KEY } from "./directory/secrets.ts";
+import { assertServerPresent, replaceAuthority, SERVER, UPDATES } from "./directory/server.ts";
+import { listValidGrants } from "./grants.ts";
+import { publishFirst, updateDocumentFile } from "./install.ts";
+import { assertFinished } from "./rollout/rollout.ts";
+import { nextVersion, readSigners } from "./signers.ts";
+
+/** The keys that a succession replaces. `findKept` resolves with the signed bytes of what must stay valid. */
+const SIGNING_KEYS = {
+  grant: {
+    path: GRANT_KEY.defaultPath,
+    findKept: async ({ fleet }: FleetBroker) => listValidGrants(fleet),
+  },
+  artifact: { path: artifactKeyFlag().defaultPath, findKept: readPublishedManifests },
+};
+
+/** Runs `trivet fleet rekey`. */
+export async function rekeyFleet(args: ParsedArguments): Promise<void> {
+  const which = args.operand;
+  if (which === "ca") return rekeyServer(args);
+  if (which === "grant" || which === "artifact")
+    return withBroker(args, (broker) => succeed(which, broker, args));
+  throw new UsageError(
+    `Cannot replace ${JSON.stringify(which)}: choose grant, artifact or ca. For the fleet key, use trivet fleet publish --new-key`,
+  );
+}
+
+/** Publishes a succession. The old key stays in place until the end, so an interrupted run can be repeated, and then uses the same new key. */
+async function succeed(
+  which: keyof typeof SIGNING_KEYS,
+  broker: FleetBroker,
+  args: ParsedArguments,
+): Promise<void> {
+  const [{ fleet }, { path, findKept }] = [broker, SIGNING_KEYS[which]];
+  const { key: fleetKey } = readSigners(args, fleet, { fleet: fleet.fleet, version: 1 });
+  if (!existsSync(path))
+    throw new UsageError(
+      `There is no ${path}, and the sites accept a new key only if the old one has signed it`,
+    );
+  const old = parseSigningKey(readTextFile(path), path);
+  const before = (await broker.documents([""])).get("") ?? (await publishFirst(broker, fleetKey));
+  assertFinished(before);
+  const kept = await findKept(broker);
+
+  const nextPath = `${path}.next`;
+  const key = existsSync(nextPath)
+    ? parseSigningKey(readTextFile(nextPath), nextPath)
+    : await writeSigningKey(nextPath);
+  const earlier = fleet.successions?.[which] ?? [];
+  const trusted =
+    which === "grant"
+      ? parseTrustedKey(fleet.grantKey, FLEET_FILE)
+      : parseTrustedKey(readTextFile(`${path}.pem`), `${path}.pem`);
+  const isRecorded = followSuccessions([old], earlier).keys.some((each) => idOfKey(each) === idOfKey(key));
+  if (!isRecorded && idOfKey(trusted) !== idOfKey(old))
+    throw new UsageError(`${path} is not the fleet's current ${which} key`);
+  const chain = isRecorded ? earlier : [...earlier, signSuccession(old, key, kept)];
+  const successions = { ...fleet.successions, [which]: chain };
+  const version = nextVersion(0, before.version, false);
+  const document = signDocument({ ...before, version, successions }, [fleetKey]);
+
+  await recordAtDesk("key replaced", { key: which, from: idOfKey(old), to: idOfKey(key) });
+  await writeFleet({ ...fleet, successions, ...(which === "grant" && { grantKey: publicPem(key) }) });
+  await broker.publish("", document);
+  await updateDocumentFile(before, { ...before, version });
+  await replaceFileAt(`${path}.pem`, publicPem(key));
+  await rename(nextPath, path);
+  await rm(`${nextPath}.pem`, { force: true });
+  printResult(args, { keyId: idOfKey(key), version, kept: kept.length }, [
+    `Replaced ${path}, and published that. Back it up, and pass it and ${FLEET_FILE} on to any other desk.`,
+    `Of what the old key has signed, only the ${count(kept.length, which)} now in use will still be accepted.`,
+    "A site trusts the old key until trivet fleet status shows it as applied. Offline sites follow when they connect.",
+  ]);
+}
+
+/** Reads the manifest of each artifact that a published document names. Rejects with a `UsageError` if one is not at this desk. */
+async function readPublishedManifests(broker: FleetBroker): Promise<readonly Uint8Array[]> {
+  const documents = [...(await broker.documents(["", ...broker.sites])).values()];
+  const entries = new Map(documents.flatMap(listSoftware).map((entry) => [entry.sha256, entry]));
+  const manifests: Uint8Array[] = [];
+  for (const entry of entries.values()) {
+    const file = createReadStream(await findArtifact(entry));
+    manifests.push((await openArtifact(file).finally(() => file.destroy())).manifestBytes);
+  }
+  return manifests;
+}
+
+function listSoftware({ software, rules = [] }: FleetDocument): readonly SoftwareEntry[] {
+  return [software, ...rules.map(({ set }) => set.software)].flatMap((each = {}) =>
+    Object.values(each).flatMap((entry) => entry ?? []),
+  );
+}
+
+async function findArtifact({ from, sha256 }: SoftwareEntry): Promise<string> {
+  const name = basename(decodeURIComponent(new URL(from).pathname));
+  for (const path of [join(UPDATES, name), name])
+    if (existsSync(path) && (await hashFile(path)) === sha256) return path;
+  throw new UsageError(
+    `The sites use ${name}, which the new key must vouch for. Copy that file into this directory. Nothing was changed`,
+  );
+}
+
+async function rekeyServer(args: ParsedArguments): Promise<void> {
+  const fleet = knownFleet();
+  if (!fleet.hasServer)
+    throw new UsageError("This fleet uses a broker of your own, so Trivet does not have its CA");
+  assertServerPresent(fleet);
+  await recordAtDesk("key replaced", { key: "ca" });
+  const authorities = await replaceAuthority(fleet.fleet);
+  await editDocument(DOCUMENT_FILE, (document) => ({
+    ...document,
+    broker: { url: document.broker?.url ?? fleet.broker, authorities },
+  }));
+  printResult(args, { authorities }, [
+    "Replaced the server's CA and its TLS key. The old CA vouches for the new one, so every site can still connect. Next steps:",
+    `- Run sudo ${SERVER}/install.sh. If the server is another machine, copy ${SERVER}/ there first.`,
+    `- Run trivet fleet publish. ${DOCUMENT_FILE} now tells the sites to trust only the new CA.`,
+  ]);
+}
