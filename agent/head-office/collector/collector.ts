@@ -38,6 +38,8 @@ const RETRY_MS = 1_000;
 const CHECK_MS = 5_000;
 /** The collector calls this many sites for a batch at a time, once every `RETRY_MS`. */
 const CALLS_AT_ONCE = 250;
+/** A site that is set aside for longer gets no room in the queue. It resends its packet. */
+const QUEUED_MS_MAX = 10_000;
 /** What a site is charged for each message about its state, which makes the collector verify a report and write a row. */
 const REPORT_MS = 5;
 
@@ -237,19 +239,27 @@ export class Collector {
 
   #enqueue(site: Site, packet: Buffer): void {
     const bytes = this.#queuedBytes + packet.length - (this.#queue.get(site)?.length ?? 0);
-    if (bytes > QUEUED_BYTES_MAX) return;
+    if (bytes > QUEUED_BYTES_MAX || site.share.waitMs > QUEUED_MS_MAX) return;
     this.#queuedBytes = bytes;
     this.#queue.set(site, Buffer.from(packet));
     if (site.share.waitMs === 0) this.#storing.wake();
   }
 
-  /** Takes each site off the list once head office has dealt with its stolen keys. */
-  async #replaceKeys(sites: Site[]): Promise<void> {
-    for (const site of sites.splice(0))
-      await this.#options.sink.replaceKey(site.name, this.#keysOf(site)).catch((reason: unknown) => {
-        sites.push(site);
-        this.#onFailed(reason, site);
-      });
+  /** Works on one site's stolen keys for a slice, and takes the site off the list if that is enough. Resolves with the delay until the next. */
+  async #replaceKeys(sites: Site[]): Promise<number> {
+    const [site] = sites.splice(0, 1);
+    if (site === undefined) return CHECK_MS;
+    const { sink, clock } = this.#options;
+    const startMs = clock.nowMs();
+    try {
+      if (!(await sink.replaceKey(site.name, this.#keysOf(site)))) sites.push(site);
+      // The other sites get at least as much time.
+      return clock.nowMs() - startMs;
+    } catch (reason) {
+      sites.push(site);
+      this.#onFailed(reason, site);
+      return CHECK_MS;
+    }
   }
 
   #charge(site: Site, ms: number, bytes = 0): void {

@@ -9,7 +9,7 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { DEFAULT_FILE, readSqliteFile } from "../database/sqlite-file.ts";
+import { DEFAULT_FILE, hasWriter, readSqliteFile } from "../database/sqlite-file.ts";
 import { PUBLISHED } from "../fleet/broker/published.ts";
 import { FLEET_FILE, knownFleet } from "../fleet/directory/fleet-file.ts";
 import { COLLECTOR_KEY, passwordPath, SECRETS } from "../fleet/directory/secrets.ts";
@@ -21,28 +21,32 @@ import { COLLECTOR_KEY, passwordPath, SECRETS } from "../fleet/directory/secrets
 const NAME = "trivet-collector";
 const [CONFIG, STATE, UNITS] = [`/etc/${NAME}`, `/var/lib/${NAME}`, "/etc/systemd/system"];
 const DATABASE = join(STATE, DEFAULT_FILE);
+const SETTINGS = join(CONFIG, "flags.json");
 /** The flags that name a file. The service gets a copy. */
 const FILE_FLAGS = ["token-file", "broker-ca", "client-cert", "client-key"];
 const PLAIN_FLAGS = ["http", "part", "site-quota", "proxy"];
 /** The service counts as started if it is still running after this time. */
 const START_MS = 5_000;
 
+/** The values of the service's flags. A flag that names a file has that file's text. */
+type Settings = Readonly<Record<string, string>>;
+
 export const INSTALL_FLAG: FlagSpec = {
   name: "install",
   doc: `as root: run it with these flags as the systemd service ${NAME}, whose user cannot read your other keys`,
 };
 
-/** Installs the service, or replaces its flags and keys, and starts it. Rejects with a `UsageError` or `command-failed`. */
+/** Installs the service, or updates its flags and keys, and starts it. Rejects with a `UsageError` or `command-failed`. */
 export async function installService(args: ParsedArguments): Promise<void> {
   if (process.getuid?.() !== 0 || !existsSync("/run/systemd/system"))
     throw new UsageError("--install needs systemd, and must run as root. Put sudo before the command");
   const { fleet } = knownFleet();
   COLLECTOR_KEY.read(args);
-  const into = args.text("into") ?? process.env["TRIVET_FLEET_INTO"] ?? DATABASE;
-  if (args.has("into") && !into.includes("://"))
+  if (args.text("into")?.includes("://") === false)
     throw new UsageError(
       `With --install, --into must be a postgres:// URL. Without it, the service uses ${DATABASE}`,
     );
+  const settings = readSettings(args);
   const installed = join(CONFIG, FLEET_FILE);
   if (existsSync(installed) && JSON.parse(readTextFile(installed)).fleet !== fleet)
     throw new UsageError(
@@ -51,11 +55,11 @@ export async function installService(args: ParsedArguments): Promise<void> {
 
   await replaceFileAt(`/usr/lib/sysusers.d/${NAME}.conf`, `u ${NAME} - "Trivet collector" ${STATE}\n`, 0o644);
   await run("systemd-sysusers", `${NAME}.conf`);
-  await writeConfig(args, into);
-  const isMoved = into === DATABASE && (await adoptDatabase());
+  const isMoved = settings["into"] === undefined && (await adoptDatabase());
+  await writeConfig(args, settings);
   const flags = [
-    ...FILE_FLAGS.filter(args.has).map((name) => `--${name}=${SECRETS}/${name}`),
-    ...PLAIN_FLAGS.filter(args.has).map((name) => `--${name}=${args.text(name)}`),
+    ...FILE_FLAGS.filter((name) => name in settings).map((name) => `--${name}=${SECRETS}/${name}`),
+    ...PLAIN_FLAGS.filter((name) => name in settings).map((name) => `--${name}=${settings[name]}`),
   ];
   await replaceFileAt(`${UNITS}/${NAME}.service`, collectorUnit(fleet, flags), 0o644);
   await replaceFileAt(`${UNITS}/${NAME}-sync.service`, syncUnit(fleet), 0o644);
@@ -81,25 +85,38 @@ export function enterServiceDatabase(): string | null {
   return DATABASE;
 }
 
+/** Flags that are left out keep their values. Otherwise a new key could switch the service from PostgreSQL to an empty file. */
+function readSettings(args: ParsedArguments): Settings {
+  const given = [...FILE_FLAGS, ...PLAIN_FLAGS, "into", "broker"].flatMap((name) => {
+    const value = args.text(name);
+    return value === undefined ? [] : [[name, FILE_FLAGS.includes(name) ? readTextFile(value) : value]];
+  });
+  return { ...(existsSync(SETTINGS) && JSON.parse(readTextFile(SETTINGS))), ...Object.fromEntries(given) };
+}
+
 /** Root owns this directory, so the service can change none of it. */
-async function writeConfig(args: ParsedArguments, into: string): Promise<void> {
+async function writeConfig(args: ParsedArguments, settings: Settings): Promise<void> {
   const password = passwordPath("collector");
-  const variables = { TRIVET_FLEET_INTO: into, TRIVET_FLEET_BROKER: args.text("broker") ?? "" };
+  const variables = {
+    TRIVET_FLEET_INTO: settings["into"] ?? DATABASE,
+    TRIVET_FLEET_BROKER: settings["broker"] ?? "",
+  };
   const files = {
     [FLEET_FILE]: readTextFile(FLEET_FILE),
     [COLLECTOR_KEY.defaultPath]: readTextFile(args.text(COLLECTOR_KEY.name) ?? COLLECTOR_KEY.defaultPath),
     ...(existsSync(password) && { [password]: readTextFile(password) }),
     ...Object.fromEntries(
-      FILE_FLAGS.filter(args.has).map((name) => [`${SECRETS}/${name}`, readTextFile(args.text(name) ?? "")]),
+      FILE_FLAGS.filter((name) => name in settings).map((name) => [`${SECRETS}/${name}`, settings[name]]),
     ),
     // These URLs may have passwords, which any user could read in a unit or a command line.
     environment: Object.entries(variables)
       .map(([name, value]) => `${name}=${JSON.stringify(value)}\n`)
       .join(""),
   };
-  await rm(CONFIG, { recursive: true, force: true });
   await mkdir(join(CONFIG, SECRETS), { recursive: true, mode: 0o700 });
   for (const [path, text] of Object.entries(files)) await replaceFileAt(join(CONFIG, path), text, 0o600);
+  await replaceFileAt(SETTINGS, JSON.stringify(settings), 0o600);
+  await rm(join(CONFIG, PUBLISHED), { force: true });
   await symlink(join(STATE, PUBLISHED), join(CONFIG, PUBLISHED));
   await run("chgrp", "--recursive", NAME, CONFIG);
   await run("chmod", "--recursive", "g+rX", CONFIG);
@@ -108,6 +125,8 @@ async function writeConfig(args: ParsedArguments, into: string): Promise<void> {
 /** Gives a new service the database of a collector that was run by hand, whose purged and gone rows no site can send again. */
 async function adoptDatabase(): Promise<boolean> {
   if (!existsSync(DEFAULT_FILE) || existsSync(STATE)) return false;
+  if (await hasWriter(DEFAULT_FILE))
+    throw new UsageError("A collector is running in this directory. Stop it first");
   const unfinished = `${STATE}.new`;
   await rm(unfinished, { recursive: true, force: true });
   await mkdir(unfinished, { mode: 0o700 });

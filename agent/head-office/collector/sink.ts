@@ -13,7 +13,7 @@ export interface Sink {
   /** See `OfficeStore.store`. Without batches, it only checks the database. */
   writeBatches(batches: readonly SiteBatch[]): Promise<Stored>;
   /** See `OfficeStore.replaceKey`. */
-  replaceKey(site: string, keys: SiteKeys): Promise<void>;
+  replaceKey(site: string, keys: SiteKeys): Promise<boolean>;
   /** `all` lists the whole fleet, if other sites are to be forgotten. */
   writeSites(sites: readonly SiteStatus[], all: readonly string[] | null): Promise<void>;
 }
@@ -64,7 +64,7 @@ export function linesSink(): Sink {
       const outcomes = texts.map(({ length }) => ({ receipt: STORED, ms: 0, bytes: length }));
       return { outcomes, hasGoneBack: false };
     },
-    replaceKey: async () => undefined,
+    replaceKey: async () => true,
     writeSites: async () => undefined,
   };
 }

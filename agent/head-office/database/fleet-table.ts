@@ -11,6 +11,7 @@ import {
 } from "../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   approximate,
   columnNameOf,
@@ -21,13 +22,19 @@ import {
   toCell,
 } from "./columns.ts";
 import type { Cells, ColumnType, Transaction } from "./database.ts";
-import { addHistory, readRowsAt } from "./history.ts";
+import { addHistory, PAGE_ROWS, takeRowsAt } from "./history.ts";
 import type { Job, Pass, RowPlace } from "./job.ts";
 import { followEvents, RowSet, type RowVersion, type Source, type Span, type StoredRow } from "./row-set.ts";
 
 /** PostgreSQL allows 1,600 columns in a table, and SQLite 2,000. */
 const COLUMNS_MAX = 1_000;
-const PAGE_ROWS = 2_000;
+/**
+ * The longest row as JSON. A real site sends at most 64 KiB, in which JSON needs up to six characters for a byte. With `PAGE_ROWS`, this
+ * bounds the memory and the time of one step.
+ */
+const ROW_LENGTH_MAX = 400_000;
+/** The size of a step of `rollBackSome`. */
+const [DELETED_ROWS, RESTORED_PAGES] = [20_000, 10];
 /** The condition for the rows that the site has now. */
 const IS_CURRENT = "gone_at IS NULL AND purged_at IS NULL";
 
@@ -214,13 +221,20 @@ export class FleetTable {
     });
   }
 
-  /** Returns the site's rows to what they were at `time`. */
-  async rollBack(site: string, time: string): Promise<void> {
-    await this.#transaction.query(
-      `DELETE FROM ${this.#name} WHERE site = ${quoteText(site)} AND _stored_at >= '${time}'`,
+  /** Takes one step in returning the site's rows to what they were at `time`. Resolves with false if nothing was left to do. */
+  async rollBackSome(site: string, time: string): Promise<boolean> {
+    const newer = `SELECT site, _key, _born FROM ${this.#name} WHERE site = ${quoteText(site)} AND _stored_at >= '${time}'`;
+    const deleted = await this.#transaction.query(
+      `DELETE FROM ${this.#name} WHERE (site, _key, _born) IN (${newer} LIMIT ${DELETED_ROWS}) RETURNING 1`,
     );
-    for await (const versions of readRowsAt(this.#transaction, site, this.#plainName, time))
+    if (deleted.length === DELETED_ROWS) return true;
+    // This stays within one step, because each step begins with a scan of the site's rows.
+    for (let page = 0; page < RESTORED_PAGES; page++) {
+      const versions = await takeRowsAt(this.#transaction, site, this.#plainName, time);
+      if (versions === null) return false;
       await this.#put(versions.map(decodeVersion));
+    }
+    return true;
   }
 
   /**
@@ -376,6 +390,8 @@ export class FleetTable {
     const columns = layout.slice(Object.keys(OWN_COLUMNS).length);
     const toCells = (row: RowVersion): Cells => {
       const { site, goneAt, purgedAt, key, born, isExact, changed, events, values, storedAt } = row;
+      if (JSON.stringify([key, events, ...values]).length > ROW_LENGTH_MAX)
+        throw new TrivetError("value-refused", "The row is too large");
       const odd = new Map(values);
       const cells = columns.map(([name, type]) => {
         const value = values.get(name) ?? null;

@@ -1,5 +1,4 @@
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
-import { inParts } from "../../services/fleet/broker-stream.ts";
 import type { Cell, Transaction } from "./database.ts";
 
 /**
@@ -11,7 +10,8 @@ import type { Cell, Transaction } from "./database.ts";
 export const HISTORY_DAYS = 30;
 const DAY_MS = 86_400_000;
 const EPOCH = new Date(0).toISOString();
-const PAGE_ROWS = 2_000;
+/** How many rows are in memory at a time. */
+export const PAGE_ROWS = 200;
 
 /** A site's single values. The other entries are rows, under the name of their table. No such name begins with `trivet_`. */
 export type SiteValue = "trivet_stream.timelines" | "trivet_stream.tables" | "trivet_site.roster";
@@ -49,18 +49,21 @@ export async function readValueAt(
   return row ? `${row[0]}` : null;
 }
 
-/** Yields the versions that the site's rows had at `time`, apart from those that have not changed since. */
-export async function* readRowsAt(
+/**
+ * Deletes a page of the versions that the site has replaced since `time`. Resolves with those that were current at that time, or with null if
+ * none was left.
+ */
+export async function takeRowsAt(
   { query }: Transaction,
   site: string,
   table: string,
   time: string,
-): AsyncGenerator<readonly string[]> {
-  const ids = await query(
-    `SELECT id FROM trivet_history WHERE ${replacedSince(site, table, time)} AND stored_at < '${time}'`,
+): Promise<readonly string[] | null> {
+  const page = `SELECT id FROM trivet_history WHERE ${replacedSince(site, table, time)} LIMIT ${PAGE_ROWS}`;
+  const taken = await query(
+    `DELETE FROM trivet_history WHERE id IN (${page}) RETURNING CASE WHEN stored_at < '${time}' THEN content END`,
   );
-  for (const some of inParts(ids, PAGE_ROWS))
-    yield (await query(`SELECT content FROM trivet_history WHERE id IN (${some})`)).map(String);
+  return taken.length === 0 ? null : taken.flatMap(([content]) => (content === null ? [] : `${content}`));
 }
 
 /** Deletes the entries that a return to `time` has used up. The roster stays, because an order may need it again. */

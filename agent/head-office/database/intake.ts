@@ -47,10 +47,10 @@ export class Intake {
 
   /**
    * Resolves with a function that returns the batch's receipt. Call that after `finish`, which may still find a problem. Resolves with null
-   * if the slice is over, and messages are left in `trivet_held`.
+   * if the slice is over first.
    */
   async add(stream: SiteStream, keys: SiteKeys, batch: Batch): Promise<(() => Receipt) | null> {
-    await replaceKey(this.#writing, stream, keys);
+    if (!(await replaceKey(this.#writing, stream, keys, this.#isOverdue))) return null;
     const { site } = stream;
     const note = (event: string): void => void this.#tables.events.push([site, event]);
     Object.assign(stream, { batches: stream.batches + 1, backlog: batch.backlog, receivedAt: this.#now });

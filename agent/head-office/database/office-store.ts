@@ -73,9 +73,9 @@ export class OfficeStore {
   }
 
   /**
-   * Stores the batches in one transaction. Each must be of another site, and earlier ones get their time first.
-   * Messages that are already stored are skipped. If the database
-   * refuses a row of a single batch, that batch is stored without its changes to this table, so that it does not block the site for ever.
+   * Stores the batches in one transaction. Each must be of another site, and earlier ones get their time first. Messages that are
+   * already stored are skipped. If the database refuses a row of a single batch, that batch is stored without its changes to this table, so
+   * that it does not block the site for ever.
    */
   async store(batches: readonly SiteBatch[], sliceMs = SLICE_MS): Promise<Stored> {
     const endMs = this.#clock.nowMs() + sliceMs;
@@ -116,12 +116,15 @@ export class OfficeStore {
   }
 
   /** See `replaceKey`. The site's next batch would do the same, but after a theft that may be days away. */
-  replaceKey(site: string, keys: SiteKeys): Promise<void> {
+  replaceKey(site: string, keys: SiteKeys, sliceMs = SLICE_MS): Promise<boolean> {
+    const endMs = this.#clock.nowMs() + sliceMs;
     return this.transaction(async (transaction, now) => {
       const stream = (await SiteStream.read(transaction, [site], transaction.dialect.forUpdate)).get(site);
-      if (stream === undefined || stream.keys.includes(keys.keyId)) return;
-      await replaceKey({ transaction, now, onWritten: () => undefined }, stream, keys);
+      if (stream === undefined || stream.keys.includes(keys.keyId)) return true;
+      const writing = { transaction, now, onWritten: () => undefined };
+      const isDone = await replaceKey(writing, stream, keys, () => this.#clock.nowMs() >= endMs);
       await SiteStream.save(transaction, [stream], now);
+      return isDone;
     });
   }
 

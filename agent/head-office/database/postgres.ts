@@ -178,6 +178,8 @@ function transactionOn(client: pg.PoolClient, busyUntilMs: Map<string, number>):
 }
 
 function rethrow(cause: unknown): never {
+  // The statement is too long for a string, which is the fault of its data.
+  if (cause instanceof RangeError) throw cause;
   const state = cause instanceof pg.DatabaseError ? (cause.code ?? "") : null;
   const isUnavailable = state === null || UNAVAILABLE.test(state);
   const code = isUnavailable

@@ -16,6 +16,7 @@ const MIGRATIONS: readonly ((dialect: Dialect) => readonly string[])[] = [
     `CREATE TABLE trivet_history (id ${serialKey}, site text NOT NULL, name text NOT NULL, stored_at ${time} NOT NULL,
       replaced_at ${time} NOT NULL, content text NOT NULL)`,
     "CREATE INDEX trivet_history_by_site ON trivet_history (site, replaced_at)",
+    "CREATE INDEX trivet_history_by_name ON trivet_history (site, name, replaced_at)",
     // The tables that the collector has created for the sites.
     "CREATE TABLE trivet_table (name text PRIMARY KEY)",
     // See `SiteStream`.

@@ -111,6 +111,12 @@ export async function readSqliteFile<T>(
   }
 }
 
+export async function hasWriter(path: string): Promise<boolean> {
+  const lock = await tryLock(path, "writer");
+  await lock?.release();
+  return lock === null;
+}
+
 let loading: Promise<SqliteWasm> | undefined;
 
 function loadOnce(): Promise<SqliteWasm> {

@@ -22,8 +22,14 @@ import { count } from "../../platform/text/count.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { isTrivetError, TrivetError, unlessInvalid } from "../../platform/trivet-error.ts";
 import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
-import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
-import { followSuccessions } from "../../services/fleet/succession.ts";
+import {
+  findSigners,
+  idOfKey,
+  parseSignature,
+  parseSigningKey,
+  parseTrustedKey,
+} from "../../services/fleet/signature.ts";
+import { followSuccessions, isKept, type Trust, type Vouched } from "../../services/fleet/succession.ts";
 import {
   GRANT_ID_BYTES,
   type Grant,
@@ -35,7 +41,14 @@ import {
 import type { FleetBroker } from "./broker/fleet-broker.ts";
 import { parseSitesFlag, withBroker } from "./broker/with-broker.ts";
 import { recordAtDesk } from "./directory/desk-log.ts";
-import { FLEET_FILE, type Fleet, keyIdsOf, knownFleet, writeFleet } from "./directory/fleet-file.ts";
+import {
+  FLEET_FILE,
+  type Fleet,
+  type IssuedGrant,
+  keyIdsOf,
+  knownFleet,
+  writeFleet,
+} from "./directory/fleet-file.ts";
 import { FLEET_KEY, GRANT_KEY, newPassword, OWN_GRANT, OWN_KEY } from "./directory/secrets.ts";
 import { assertServerPresent, COPY_SERVER, setPersonLogin } from "./directory/server.ts";
 import { describeSites } from "./rollout/site-progress.ts";
@@ -141,7 +154,7 @@ export async function issueGrant(
   { lifeMs, ...terms }: Pick<Grant, "name" | "role" | "sites"> & { readonly lifeMs: number },
   { key, grantKey }: Readonly<Record<"key" | "grantKey", KeyObject>>,
   file: string,
-): Promise<Omit<Grant, "fleet">> {
+): Promise<IssuedGrant> {
   assertServerPresent(fleet);
   const [id, signedMs] = [randomBytes(GRANT_ID_BYTES).toString("hex"), Date.now()];
   const issued = { id, ...terms, keyId: idOfKey(key), signedMs, expiresMs: signedMs + lifeMs };
@@ -157,7 +170,7 @@ export async function issueGrant(
       sites: terms.sites,
       expiresMs: issued.expiresMs,
     });
-  return issued;
+  return { ...issued, signatures: JSON.parse(signed).signatures };
 }
 
 /** Throws a `UsageError` unless `--grant-key` is the key that the sites trust. */
@@ -196,9 +209,17 @@ export function readPerson(fleet: Fleet): Person {
   return { key, grant, signed: file.grant, password: password?.toString() ?? null };
 }
 
-/** Returns the signed bytes of each valid grant, as `issueGrant` has made them. */
-export function listValidGrants({ fleet, grants }: Fleet): readonly Buffer[] {
-  return grants.filter(isValid).map((issued) => Buffer.from(JSON.stringify({ ...issued, fleet })));
+/** Returns the signed bytes of each valid grant. Throws a `UsageError` if one in `fleet.json` is not as it was issued. */
+export function listValidGrants({ fleet, grants }: Fleet, { keys, kept }: Trust): readonly Vouched[] {
+  return grants.filter(isValid).map(({ signatures, ...issued }) => {
+    const signed = Buffer.from(JSON.stringify({ ...issued, fleet }));
+    const parsed = signatures.flatMap((each) => parseSignature(each) ?? []);
+    if (isKept(signed, kept) || findSigners("grant", signed, parsed, keys).length > 0)
+      return { name: `${issued.name} (${issued.role})`, signed };
+    throw new UsageError(
+      `Someone has altered the grant of ${issued.name} in ${FLEET_FILE}. Undo that, or revoke the grant. Nothing was changed`,
+    );
+  });
 }
 
 export async function listGrants(args: ParsedArguments): Promise<void> {
@@ -256,6 +277,7 @@ export async function revoke(args: ParsedArguments): Promise<number> {
 function listLeftovers(name: string): readonly string[] {
   return [
     `The sites also revoke the tokens that ${name} has made with trivet --site. They cannot end these, so check the audit trail for grant:${name}:`,
+    "- a box that has joined: check trivet --site SITE node list, and remove it with node remove --stolen",
     "- a copy of the cluster key, a kubeconfig or an etcd certificate: run trivet --site SITE key rotate",
     "- a token that was made over SSH: look for the maker `operator` in trivet --site SITE token list",
     "- an SSH key: remove it from /root/.ssh/authorized_keys on each box",
@@ -305,7 +327,7 @@ async function findUnconfirmed(broker: FleetBroker, signedMs: number): Promise<r
 }
 
 /** Returns a warning for each person whose last grant is about to expire. */
-export function warnOfExpiry(grants: Fleet["grants"]): readonly string[] {
+export function warnOfExpiry(grants: readonly Omit<IssuedGrant, "signatures">[]): readonly string[] {
   const byExpiry = grants.filter(isValid).toSorted((one, other) => one.expiresMs - other.expiresMs);
   return [...new Map(byExpiry.map((each) => [each.name, describeExpiry(each)]))].flatMap(([name, expiry]) =>
     expiry === null
@@ -321,7 +343,7 @@ function describeExpiry({ signedMs, expiresMs }: Pick<Grant, "signedMs" | "expir
   return `expires within ${count(Math.ceil(leftMs / UNIT_MS.d), "day")}`;
 }
 
-function isValid({ isRevoked, expiresMs }: Fleet["grants"][number]): boolean {
+function isValid({ isRevoked, expiresMs }: Pick<IssuedGrant, "isRevoked" | "expiresMs">): boolean {
   return !isRevoked && expiresMs > Date.now();
 }
 

@@ -216,7 +216,7 @@ export async function publishFirst(broker: FleetBroker, key: KeyObject): Promise
   if (wanted.site !== undefined)
     throw new UsageError(`${DOCUMENT_FILE} is for one site. Publish a document for the whole fleet first`);
   const document = {
-    ...withSuccessions(wanted, broker.fleet),
+    ...withSuccessions(wanted, broker.fleet, null),
     version: nextVersion(wanted.version, 0, false),
   };
   await broker.publish("", signDocument(document, [key]));

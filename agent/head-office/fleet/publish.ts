@@ -73,7 +73,9 @@ export async function publish(args: ParsedArguments): Promise<number> {
     const isStolenKeyVersion = isRotation && isImplausible(before?.version ?? 0);
     if (!args.has("replace") && !isStolenKeyVersion) assertBased(path, wanted, before);
     const keys = newKey === null ? {} : { keys: [publicPem(newKey)] };
-    const content = { ...wanted, version, ...(wanted.site === undefined && keys) };
+    // A new fleet key must not vouch for what a thief has published with the old one.
+    const base = isRotation ? withSuccessions(wanted, fleet, null) : wanted;
+    const content = { ...base, version, ...(wanted.site === undefined && keys) };
     const bytes = signDocument(content, newKey === null ? [key] : [key, newKey]);
     assertAcceptable(content, signers, await pollSites(broker, wanted, args));
     await broker.publish(wanted.site ?? "", bytes);
@@ -175,7 +177,7 @@ async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: Par
 async function compare(path: string, broker: FleetBroker) {
   const { fleet } = broker;
   const text = readTextFile(path);
-  const wanted = withSuccessions(parseDocument(path, text), fleet);
+  const wanted = parseDocument(path, text);
   const { site } = wanted;
   assertKnown(path, wanted, fleet);
   const sites = site === undefined ? broker.sites : [site];
@@ -186,12 +188,25 @@ async function compare(path: string, broker: FleetBroker) {
     return { before: now, after: site === undefined ? { ...now, fleet: wanted } : { ...now, site: wanted } };
   });
   const shown = [describeChanges(changes, sites.length), ...describeUncaptured(wanted)].join("\n");
-  return { text, wanted, before, changes, shown };
+  return { text, wanted: withSuccessions(wanted, fleet, before), before, changes, shown };
 }
 
-/** Every fleet-wide document must carry all successions, for the sites that have been offline since. */
-export function withSuccessions(document: FleetDocument, { successions }: Fleet): FleetDocument {
-  return successions && document.site === undefined ? { ...document, successions } : document;
+/**
+ * Every fleet-wide document must carry all successions, for the sites that have been offline since. The `published` document may have more
+ * than `fleet.json`, if another desk has replaced a key.
+ */
+export function withSuccessions(
+  { successions: _, ...document }: FleetDocument,
+  { successions: own }: Fleet,
+  published: FleetDocument | null,
+): FleetDocument {
+  const chains = (["grant", "artifact"] as const).flatMap((which) => {
+    const chain = [...new Set([own, published?.successions].flatMap((each) => each?.[which] ?? []))];
+    return chain.length > 0 ? [[which, chain] as const] : [];
+  });
+  return document.site === undefined && chains.length > 0
+    ? { ...document, successions: Object.fromEntries(chains) }
+    : document;
 }
 
 /** A typo in `keep-purged` would let a site's purge delete its rows at head office. It is no error, since other documents may capture more. */

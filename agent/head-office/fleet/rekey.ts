@@ -1,19 +1,25 @@
 import { createReadStream, existsSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 import { basename, join } from "node:path";
+import { isDeepStrictEqual } from "node:util";
 import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
 import { writeSigningKey } from "../../cli/commands/key.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { count } from "../../platform/text/count.ts";
 import { hashFile, openArtifact } from "../../services/fleet/artifact.ts";
 import {
   type FleetDocument,
   type SoftwareEntry,
   signDocument,
 } from "../../services/fleet/document/fleet-document.ts";
-import { idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
-import { followSuccessions, signSuccession } from "../../services/fleet/succession.ts";
+import { findSigners, idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
+import {
+  followSuccessions,
+  isKept,
+  signSuccession,
+  type Trust,
+  type Vouched,
+} from "../../services/fleet/succession.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
 import { publicPem, withBroker } from "./broker/with-broker.ts";
 import { recordAtDesk } from "./directory/desk-log.ts";
@@ -23,14 +29,15 @@ import { artifactKeyFlag, GRANT_KEY } from "./directory/secrets.ts";
 import { assertServerPresent, replaceAuthority, SERVER, UPDATES } from "./directory/server.ts";
 import { listValidGrants } from "./grants.ts";
 import { publishFirst, updateDocumentFile } from "./install.ts";
+import { withSuccessions } from "./publish.ts";
 import { assertFinished } from "./rollout/rollout.ts";
 import { nextVersion, readSigners } from "./signers.ts";
 
-/** The keys that a succession replaces. `findKept` resolves with the signed bytes of what must stay valid. */
+/** The keys that a succession replaces. `findKept` resolves with what must stay valid, and checks that it is valid now. */
 const SIGNING_KEYS = {
   grant: {
     path: GRANT_KEY.defaultPath,
-    findKept: async ({ fleet }: FleetBroker) => listValidGrants(fleet),
+    findKept: async ({ fleet }: FleetBroker, trust: Trust) => listValidGrants(fleet, trust),
   },
   artifact: { path: artifactKeyFlag().defaultPath, findKept: readPublishedManifests },
 };
@@ -61,13 +68,14 @@ async function succeed(
   const old = parseSigningKey(readTextFile(path), path);
   const before = (await broker.documents([""])).get("") ?? (await publishFirst(broker, fleetKey));
   assertFinished(before);
-  const kept = await findKept(broker);
+  const earlier = fleet.successions?.[which] ?? [];
+  if (!isDeepStrictEqual(withSuccessions(before, fleet, before).successions ?? {}, fleet.successions ?? {}))
+    throw new UsageError(`Another desk has replaced a key. Get its ${FLEET_FILE} and that key first`);
 
   const nextPath = `${path}.next`;
   const key = existsSync(nextPath)
     ? parseSigningKey(readTextFile(nextPath), nextPath)
     : await writeSigningKey(nextPath);
-  const earlier = fleet.successions?.[which] ?? [];
   const trusted =
     which === "grant"
       ? parseTrustedKey(fleet.grantKey, FLEET_FILE)
@@ -75,7 +83,17 @@ async function succeed(
   const isRecorded = followSuccessions([old], earlier).keys.some((each) => idOfKey(each) === idOfKey(key));
   if (!isRecorded && idOfKey(trusted) !== idOfKey(old))
     throw new UsageError(`${path} is not the fleet's current ${which} key`);
-  const chain = isRecorded ? earlier : [...earlier, signSuccession(old, key, kept)];
+  const kept = await findKept(broker, followSuccessions([old], earlier));
+  const chain = isRecorded
+    ? earlier
+    : [
+        ...earlier,
+        signSuccession(
+          old,
+          key,
+          kept.map(({ signed }) => signed),
+        ),
+      ];
   const successions = { ...fleet.successions, [which]: chain };
   const version = nextVersion(0, before.version, false);
   const document = signDocument({ ...before, version, successions }, [fleetKey]);
@@ -87,21 +105,36 @@ async function succeed(
   await replaceFileAt(`${path}.pem`, publicPem(key));
   await rename(nextPath, path);
   await rm(`${nextPath}.pem`, { force: true });
-  printResult(args, { keyId: idOfKey(key), version, kept: kept.length }, [
+  const names = kept.map(({ name }) => name);
+  printResult(args, { keyId: idOfKey(key), version, kept: names }, [
     `Replaced ${path}, and published that. Back it up, and pass it and ${FLEET_FILE} on to any other desk.`,
-    `Of what the old key has signed, only the ${count(kept.length, which)} now in use will still be accepted.`,
+    `Of what the old key has signed, the sites will accept only: ${names.join(", ") || "nothing"}.`,
     "A site trusts the old key until trivet fleet status shows it as applied. Offline sites follow when they connect.",
   ]);
 }
 
-/** Reads the manifest of each artifact that a published document names. Rejects with a `UsageError` if one is not at this desk. */
-async function readPublishedManifests(broker: FleetBroker): Promise<readonly Uint8Array[]> {
+/** Reads the manifest of each artifact that a published document names. Rejects with a `UsageError` if one is missing or forged. */
+async function readPublishedManifests(
+  broker: FleetBroker,
+  { keys, kept }: Trust,
+): Promise<readonly Vouched[]> {
   const documents = [...(await broker.documents(["", ...broker.sites])).values()];
   const entries = new Map(documents.flatMap(listSoftware).map((entry) => [entry.sha256, entry]));
-  const manifests: Uint8Array[] = [];
+  const manifests: Vouched[] = [];
   for (const entry of entries.values()) {
     const file = createReadStream(await findArtifact(entry));
-    manifests.push((await openArtifact(file).finally(() => file.destroy())).manifestBytes);
+    const {
+      manifest,
+      manifestBytes: signed,
+      signatures,
+    } = await openArtifact(file).finally(() => file.destroy());
+    const name = `${manifest.name} ${manifest.version}`;
+    // The fleet key alone must not be enough to get software signed.
+    if (!isKept(signed, kept) && findSigners("artifact", signed, signatures, keys).length === 0)
+      throw new UsageError(
+        `A published document names ${name}, which the old key has not signed. Remove it there. Nothing was changed`,
+      );
+    manifests.push({ name, signed });
   }
   return manifests;
 }

@@ -1,22 +1,28 @@
 import type { Socket } from "node:net";
 import type { Clock } from "../../platform/clock.ts";
+import { RateLimiter } from "../../platform/limits/rate-limiter.ts";
 import { TokenBucket } from "../../platform/limits/token-bucket.ts";
 
 const MIB = 1024 * 1024;
 const TRAFFIC = { burst: 8 * MIB, intervalMs: 1_000 / (4 * MIB) };
 /** Each level of a subscribed topic takes up to 700 bytes of the broker's memory. The collector of 10,000 sites needs 120,000. */
 const LEVELS_MAX = 150_000;
+/** One person gets at most two thirds of the frames that a site reads. */
+const FRAMES = { burst: 300, intervalMs: 17 };
 const UNREAD_BYTES_MAX = 32 * MIB;
 
 /** What all connections of one site, one person or one user of head office may take from the broker. */
 export class Account {
   /** Counts bytes. A connection that has overdrawn it is not read until it has refilled. */
   readonly traffic: TokenBucket;
+  /** Counts the frames of tunnels, by their topic. */
+  readonly frames: RateLimiter;
   /** The number of topic levels that each connection has subscribed to. */
   readonly #levels = new Map<Socket, number>();
 
   constructor(clock: Clock) {
     this.traffic = new TokenBucket(clock, TRAFFIC);
+    this.frames = new RateLimiter(clock, FRAMES);
   }
 
   /** True if the clients read too slowly for what they have subscribed to. */

@@ -46,6 +46,8 @@ export class Gate {
     const { tls, clock, logger } = this.#options;
     const address = socket.remoteAddress;
     const client = new TLSSocket(socket, { isServer: true, secureContext: tls }).on("error", () => undefined);
+    // A client could otherwise keep its connection from ever being written to.
+    client.disableRenegotiation();
     const [oldest] = this.#strangers;
     if (oldest && this.#strangers.size >= STRANGERS.countMax && this.#strangers.delete(oldest))
       oldest.destroy();
@@ -62,6 +64,11 @@ export class Gate {
         else if (packet.cmd !== "connect") throw new Error("the first packet must be CONNECT");
         else {
           relay = await this.#logins.run(() => this.#logIn(client, packet));
+          if (relay === null) {
+            // This waits for the client, so it must not hold up other logins.
+            await new Promise((resolve) => client.end(() => resolve(null)));
+            throw new Error(`the login as ${packet.username} was refused`);
+          }
           user = packet.username;
           endLogin();
         }
@@ -75,8 +82,8 @@ export class Gate {
     }
   }
 
-  /** Rejects once the client has its refusal. */
-  async #logIn(client: Socket, packet: IConnectPacket): Promise<Relay> {
+  /** Resolves with null if it has written a refusal to the client. */
+  async #logIn(client: Socket, packet: IConnectPacket): Promise<Relay | null> {
     const { clock, brokerPath } = this.#options;
     const { account: name, expiresMs } = parseUser(packet.username ?? "");
     const refusal =
@@ -91,8 +98,7 @@ export class Gate {
       const relay = new Relay(clock, client, connect(brokerPath), expiresMs);
       if (await relay.logIn(packet, () => this.#accountOf(name))) return relay;
     }
-    await new Promise((resolve) => client.end(() => resolve(null)));
-    throw new Error("the login was refused");
+    return null;
   }
 
   #accountOf(name: string): Account {

@@ -13,9 +13,15 @@ export const PACKET_BYTES_MAX = 256 * 1024;
 const RETAINED = /\/(?:desired|revoked|status|online|echo\/doctor)$/;
 /** What a packet costs beside its size, in bytes of `Account.traffic`. */
 const PACKET_COST = 500;
-/** Every command at a desk reads these topics of all sites, so a message on them costs this many times as much. */
-const [STATE, STATE_FACTOR] = [/\/(?:status|online)$/, 100];
-const FILTERS = { countMax: 16, bytesMax: 256 };
+/** Head office reads these topics of all logins, perhaps over a slow link. So a message on them costs this many times as much. */
+const COST_FACTORS = new Map([
+  ["status", 100],
+  ["online", 100],
+  ["echo", 100],
+  ["data", 10],
+]);
+/** The broker checks each message against every subscription with a wildcard. */
+const FILTERS = { countMax: 16, bytesMax: 256, wildcardsMax: 4 };
 /** All subscriptions share these levels. */
 const FLEET_ROOT = /^trivet\/1\/fleet\/(?:[^/]+\/site\/)?/;
 /** A site reads 100 packets a second. Frames of tunnels get most of them, and the rest are dropped, so that documents still arrive. */
@@ -39,6 +45,7 @@ export class Relay {
   readonly #received = new EventEmitter();
   /** Closes with the connection to the broker. */
   readonly #scope: Scope;
+  #wildcards = 0;
   /** Null until the broker has accepted the login. */
   #account: Account | null = null;
 
@@ -83,11 +90,14 @@ export class Relay {
   async send(packet: Packet): Promise<void> {
     const [account, { signal }] = [this.#account, this.#scope];
     if (account === null || this.#isExpired) throw new Error("the login has expired");
-    const factor = packet.cmd === "publish" && STATE.test(packet.topic) ? STATE_FACTOR : 1;
+    const topic = packet.cmd === "publish" ? packet.topic : "";
+    const factor = COST_FACTORS.get(topic.split("/").at(-1) ?? "") ?? 1;
+    const frames = topic.endsWith("/tunnel-in") ? account.frames.bucketOf(topic) : null;
     // The packet waits before it is sent, or a client could escape its debt by connecting again.
-    const waitMs = account.traffic.waitMs();
+    const waitMs = Math.max(account.traffic.waitMs(), frames?.waitMs() ?? 0);
     if (waitMs > 0) await pause(this.#clock, waitMs, signal);
     account.traffic.take(factor * (PACKET_COST + (packet.length ?? 0)));
+    frames?.take(1);
     if (packet.cmd === "subscribe") return this.#subscribe(packet, account);
     if (packet.cmd === "publish" && packet.qos === 2) throw new Error("QoS 2 is not supported");
     const allowed =
@@ -98,8 +108,18 @@ export class Relay {
   /** A few bytes can ask for megabytes of retained messages, so only one subscription is under way at a time. */
   async #subscribe(packet: ISubscribePacket, account: Account): Promise<void> {
     const filters = packet.subscriptions.map(({ topic }) => topic);
-    if (filters.length > FILTERS.countMax || filters.filter((filter) => /[+#]/.test(filter)).length > 1)
-      throw new Error(`a subscription may have ${FILTERS.countMax} topics, and only one with a wildcard`);
+    const wildcards = filters.filter((filter) => /[+#]/.test(filter));
+    // `$share/GROUP/` would let one connection subscribe to the same topic any number of times.
+    if (
+      filters.length > FILTERS.countMax ||
+      wildcards.length > 1 ||
+      filters.some((filter) => filter.startsWith("$"))
+    )
+      throw new Error(
+        `a subscription may have ${FILTERS.countMax} topics, only one with a wildcard, and none with a $`,
+      );
+    this.#wildcards += wildcards.length;
+    if (this.#wildcards > FILTERS.wildcardsMax) throw new Error("the connection has too many wildcards");
     for (const filter of filters.filter((each) => !this.#filters.has(each))) {
       const levels = filter.replace(FLEET_ROOT, "/").split("/").length;
       if (Buffer.byteLength(filter) > FILTERS.bytesMax || !account.maySubscribe(this.#client, levels))

@@ -119,7 +119,7 @@ async function printTables(
     (result) => result.status === "rejected" && result.reason instanceof UsageError,
   );
   if (misuse?.status === "rejected") throw misuse.reason;
-  const [first] = results.flatMap((result) => (result.status === "fulfilled" && result.value) || []);
+  const first = findUsual(results.flatMap((result) => (result.status === "fulfilled" && result.value) || []));
   let exitCode: number = EXIT_CODE.done;
   const values = results.flatMap((result, nth) => {
     const table = result.status === "fulfilled" ? result.value : undefined;
@@ -129,7 +129,7 @@ async function printTables(
       result.status === "rejected"
         ? messageOf(result.reason)
         : `It has other columns: ${table?.columns.join(", ")}.`;
-    printNote(`trivet: ${sites[nth]}: ${reason}`);
+    printNote([`trivet: ${sites[nth]}: ${reason}`]);
     exitCode = EXIT_CODE.failed;
     return [];
   });
@@ -141,4 +141,12 @@ async function printTables(
       ),
     );
   return exitCode;
+}
+
+/** Returns the first table with the most common columns, so that one site cannot push out all others. */
+function findUsual(tables: readonly Table[]): Table | undefined {
+  const counts = new Map<string, number>();
+  for (const { columns } of tables) counts.set(columns.join(), (counts.get(columns.join()) ?? 0) + 1);
+  const most = Math.max(...counts.values());
+  return tables.find(({ columns }) => counts.get(columns.join()) === most);
 }

@@ -42,8 +42,8 @@ export async function stolen(args: ParsedArguments): Promise<void> {
     "- If the site has Wi-Fi, change its password, which was on the card.",
     `- Prepare a card with trivet card BOOT-PARTITION --site ${site}, and have its box plugged in. The site then keeps only that box and ${kept}. It changes its cluster key, and reconnects.`,
     theft.tokenRevision === null
-      ? `- Then run trivet --site ${site} token list. Revoke any token that you do not know, and if there was one, run trivet key rotate there.`
-      : `- The site also revokes the tokens that were made since ${since}. Create the real ones again.`,
+      ? `- The site also revokes all admin tokens. Then run trivet --site ${site} token list. Revoke any token that you do not know.`
+      : `- The site also revokes all admin tokens, and any others that were made since ${since}. Create the real ones again.`,
     "- Once it has reconnected, prepare its spare cards again.",
     ...(sealed === null
       ? [

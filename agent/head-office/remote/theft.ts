@@ -4,6 +4,7 @@ import { matchNodes } from "../../core/membership/find-node.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Theft } from "../../services/fleet/order.ts";
 import { shortId } from "../../services/fleet/site/fleet-report.ts";
+import { BOXES_MAX } from "../../services/fleet/site/report-format.ts";
 import { COLLECTOR_FLAGS, callCollector } from "../collector/call-collector.ts";
 import { HISTORY_DAYS } from "../database/history.ts";
 import type { Roster } from "../database/roster.ts";
@@ -49,6 +50,10 @@ export async function readTheft(
     return { theft: { sinceMs, staying: ids, tokenRevision: null }, staying: ids.map(shortId) };
   }
   const { boxes, tokenRevision } = await fetchRoster(args, site, sinceMs);
+  if (boxes.length >= BOXES_MAX)
+    throw new UsageError(
+      `A report lists only ${BOXES_MAX} boxes, and site ${site} may have more. Name those that stay with --keep`,
+    );
   const nodes = boxes.map(({ id, name }) => ({ nodeId: id, name }));
   const describe = ({ nodeId, name }: (typeof nodes)[number]): string => `${name} (${shortId(nodeId)})`;
   const stolen = wordsOf("stolen").flatMap((word) => {

@@ -11,7 +11,7 @@ const THEFT = object({
   sinceMs: integer(0),
   /** The ids of the nodes that stay. A list of those to remove would miss a thief who has joined under a new identity. */
   staying: v.array(v.string()),
-  /** See `FleetReport.tokenRevision`. Tokens with a higher revision are revoked. Null if it is unknown. */
+  /** See `FleetReport.tokenRevision`. Tokens with a higher revision are revoked. Null if a person has listed the nodes. */
   tokenRevision: v.nullable(integer(0)),
 });
 export type Theft = Parsed<typeof THEFT>;

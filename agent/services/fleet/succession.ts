@@ -29,6 +29,12 @@ export interface Trust {
   readonly successions: readonly string[];
 }
 
+/** A grant or an artifact that stays valid. `name` describes it for a person. */
+export interface Vouched {
+  readonly name: string;
+  readonly signed: Uint8Array;
+}
+
 /** `kept` has the signed bytes of what stays valid. */
 export function signSuccession(old: KeyObject, next: KeyObject, kept: readonly Uint8Array[]): string {
   const to = createPublicKey(next).export({ type: "spki", format: "pem" });

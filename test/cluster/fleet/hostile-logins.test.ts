@@ -37,6 +37,7 @@ const ATTACKS: Record<string, (nth: number, own: string) => readonly Packet[]> =
   subscriptions: (nth) => [
     subscribe(Array.from({ length: 16 }, (_, each) => `${nth}-${each}${"/x".repeat(100)}`)),
   ],
+  shared: (nth) => [subscribe([`$share/${nth}/#`])],
   unread: (nth, own) => [nth === 0 ? subscribe([own]) : publish(own, LARGE)],
   amplified: (nth, own) => [nth === 0 ? publish(own, LARGE) : subscribe(Array(16).fill(own))],
   frames: () => Array(100).fill(publish(topicsOf("0421").tunnelIn, Buffer.of(1))),
@@ -47,8 +48,11 @@ t.test("no login and no stranger can stop the fleet's broker", async (t) => {
   const { broker, authorities: ca } = JSON.parse(await office.read("fleet.json"));
   const box = await office.prepareBox("0421", "till", "--boxes=1");
   box.start();
-  const open = async (t: Test): Promise<TLSSocket> => {
-    const socket = connect({ host: new URL(broker).hostname, port: 8883, ca }).on("error", () => undefined);
+  const open = async (t: Test, maxVersion: "TLSv1.2" | "TLSv1.3" = "TLSv1.3"): Promise<TLSSocket> => {
+    const socket = connect({ host: new URL(broker).hostname, port: 8883, ca, maxVersion }).on(
+      "error",
+      () => undefined,
+    );
     t.teardown(() => void socket.destroy());
     await once(socket, "secureConnect");
     return socket;
@@ -128,6 +132,16 @@ t.test("no login and no stranger can stop the fleet's broker", async (t) => {
       await Promise.all(
         Array.from({ length: 50 }, async () => (await open(t)).write(Buffer.of(0x10, 0x80, 0xd0, 0x0f))),
       );
+    await assertServing(t);
+  });
+
+  await t.test("strangers stall the refusal of their login", async (t) => {
+    for (let nth = 0; nth < 40; nth++) {
+      const socket = await open(t, "TLSv1.2");
+      socket.write(generate({ cmd: "connect", clientId: "x", username: "x", password: Buffer.from("x") }));
+      socket.renegotiate({}, () => undefined);
+      socket.pause();
+    }
     await assertServing(t);
   });
 

@@ -86,9 +86,31 @@ t.test("head office's keys are replaced from the desk", async (t) => {
     await rename(office.path("kept.tvt"), office.path("till-1.tvt"));
   });
 
+  await t.test("the new key vouches only for what the old one has signed", async (t) => {
+    const [list, document] = [await office.read("fleet.json"), await office.read("fleet.yaml")];
+    await writeFile(office.path("fleet.json"), list.replace('"reader"', '"admin"'));
+    t.match(await office.try("fleet rekey grant"), { code: 2, stderr: /altered the grant of ana/ });
+    await writeFile(office.path("fleet.json"), list);
+    await build(8, "--key=secrets/fleet.key");
+    await office.run("update add till-8.tvt --at http://127.0.0.1:1");
+    await office.run("fleet publish");
+    t.match(await office.try("fleet rekey artifact"), {
+      code: 2,
+      stderr: /till 8, which the old key has not signed/,
+    });
+    await writeFile(office.path("fleet.yaml"), document);
+    await office.run("fleet publish --replace");
+  });
+
+  const stale = await office.read("fleet.json");
   // The offline site misses two replacements of each key.
   for (const which of ["grant", "artifact", "grant", "artifact", "ca", "ca"])
     await office.run(`fleet rekey ${which}`);
+  const current = await office.read("fleet.json");
+  await writeFile(office.path("fleet.json"), stale);
+  await office.run("fleet publish");
+  t.match(await office.read("published/fleet.json"), '"successions"', "a desk that has missed that keeps it");
+  await writeFile(office.path("fleet.json"), current);
   await office.server.restart();
   t.match(await office.run("fleet publish"), "Saved the broker's new CA certificates");
   t.notMatch(await office.run("fleet get"), "successions");

@@ -403,7 +403,9 @@ for (const [engine, database] of Object.entries(databases))
       );
       t.strictNotSame(await dump(), before);
       const theft = { sinceMs, staying: [], tokenRevision: null };
-      await store.replaceKey("fuzz", { keyId: "second", replaced: [{ keyId: "first", theft }] });
+      while (
+        !(await store.replaceKey("fuzz", { keyId: "second", replaced: [{ keyId: "first", theft }] }, 0))
+      );
       t.strictSame(await dump(), before, "and all of that can be undone");
       t.strictSame(await rows("SELECT count(*) FROM trivet_message WHERE site = 'fuzz'"), ["5"]);
       await t.rejects(
@@ -422,6 +424,8 @@ for (const [engine, database] of Object.entries(databases))
         ...changesOf("large", 1, [reset("id", "cents"), { op: "complete", since: 1, rows: 0 }, ...many]),
       };
       await store.store([{ site: "large", keys: FIRST_KEY, batch }], 60_000);
+      await delay(2);
+      const sinceMs = Date.now();
       const slices = async (more: Partial<Batch>): Promise<number> => {
         const next = [
           { site: "large", keys: FIRST_KEY, batch: { ...batch, keepPurged: ["large"], ...more } },
@@ -444,6 +448,24 @@ for (const [engine, database] of Object.entries(databases))
         })) >= 3,
       );
       t.strictSame(await total(), ["9000 4400 4400"]);
+
+      const theft = { sinceMs, staying: [], tokenRevision: null };
+      let count = 1;
+      while (
+        !(await store.replaceKey("large", { keyId: "second", replaced: [{ keyId: "first", theft }] }, 0))
+      )
+        count++;
+      t.ok(count >= 3, "and so does undoing it");
+      t.strictSame(await rows("SELECT count(*), count(vat), count(purged_at), count(gone_at) FROM large"), [
+        "4500 0 0 0",
+      ]);
+    });
+
+    await t.test("a small message cannot make the rows huge", async (t) => {
+      const send = siteOf("bloated");
+      await send("bloat", [reset("id", "cents"), put("insert", 1, 5)]);
+      const added = { op: "add column", column: { name: "note", type: "TEXT" }, value: "x".repeat(900_000) };
+      t.match(await send("bloat", [added]), { outcome: "stored", problem: /The row is too large/ });
     });
 
     await t.test(

@@ -34,6 +34,8 @@ export interface Fleet {
 }
 
 export interface IssuedGrant extends Omit<Grant, "fleet"> {
+  /** As in the signed grant. */
+  readonly signatures: readonly string[];
   readonly isRevoked?: true;
 }
 

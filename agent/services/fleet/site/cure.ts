@@ -101,7 +101,13 @@ export class Cure {
     if (membership.status().raft.leader === null) return this.#lend(text, next).then(() => RETRY_MS);
     if (stored === null) return RETRY_MS;
     const thefts = findThefts(stored, next);
-    if (thefts === null) return IDLE_MS;
+    if (thefts === null) {
+      const message =
+        "Skipping the order in the site file, because the site has other credentials than those that it replaces.";
+      if (this.#fault !== message) logger.log("warn", message);
+      this.#fault = message;
+      return IDLE_MS;
+    }
     // A rotation would lock this box out, too, until the cluster has recorded it.
     if (thefts.length > 0 && !(membership.keys.isRecorded && (await this.#lockOut(thefts, next))))
       return RETRY_MS;
@@ -141,11 +147,14 @@ export class Cure {
     return proof !== null && isSignedBy(publicKeyOf(identity), proof, PROVE, [Buffer.from(nodeId)]);
   }
 
-  /** Revokes the tokens that were made or changed since a theft. Resolves with true if one of them was an admin's. */
+  /**
+   * Revokes the tokens that were made or changed since a theft, and all of admins, since the card may have one. Resolves with true if there
+   * was an admin's.
+   */
   async #revokeTokens(thefts: readonly Theft[]): Promise<boolean> {
     const { access, logger } = this.#options;
     const newest = Math.min(...thefts.map(({ tokenRevision }) => tokenRevision ?? Number.POSITIVE_INFINITY));
-    const newer = (await access.list()).filter(({ revision }) => revision > newest);
+    const newer = (await access.list()).filter(({ revision, role }) => revision > newest || role === "admin");
     for (const { name } of newer) {
       await access.revoke(name);
       logger.log("audit", "Audit: token revoked.", { who: "order", name });
@@ -170,6 +179,8 @@ export class Cure {
   }
 }
 
+/** A later list may come from a forged report, so a node must be on all of them. Only a list that a person has made overrides earlier ones. */
 function isStaying(nodeId: string, thefts: readonly Theft[]): boolean {
-  return thefts.every(({ staying }) => staying.includes(nodeId));
+  const byHand = thefts.findLastIndex(({ tokenRevision }) => tokenRevision === null);
+  return thefts.slice(Math.max(0, byHand)).every(({ staying }) => staying.includes(nodeId));
 }
