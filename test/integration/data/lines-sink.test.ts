@@ -8,7 +8,7 @@ const SINK = new URL("../../../agent/head-office/collector/sink.js", import.meta
 const PROGRAM = `
   const { linesSink } = await import("${SINK}");
   const messages = Array.from({ length: 20_000 }, (_, id) => ({ id, at: 0, topic: "t", text: "x".repeat(50) }));
-  await linesSink().writeBatches([{ site: "0421", batch: { timeline: "f", messages } }]);
+  await linesSink().writeBatches([{ site: "0421", keys: { keyId: "k" }, batch: { timeline: "f", messages } }]);
   console.error("confirmed");`;
 const COLLECT = '"$0" --input-type=module -e "$1"';
 

@@ -58,6 +58,9 @@ export class MemberSet {
     this.#root = root;
   }
 
+  /** For the members that start from now on. */
+  timing = TIMING;
+
   static async open(): Promise<MemberSet> {
     return new MemberSet(await mkdtemp(join(tmpdir(), "trivet-members-")));
   }
@@ -90,7 +93,7 @@ export class MemberSet {
       scope,
       clusterId: "one",
       memberId,
-      timing: TIMING,
+      timing: this.timing,
       logRetainBytes: RETAIN_BYTES,
       entryRefusal: () => null,
       replicaNodes: () => [],
@@ -234,9 +237,14 @@ export class MemberSet {
 }
 
 /** Defines a test with three members and one table. The test fails if any member does. */
-export function testMembers(name: string, play: (t: Test, members: MemberSet) => Promise<void>): void {
+export function testMembers(
+  name: string,
+  play: (t: Test, members: MemberSet) => Promise<void>,
+  timing = TIMING,
+): void {
   t.test(name, async (t) => {
     const members = await MemberSet.open();
+    members.timing = timing;
     t.teardown(() => members.end());
     await members.start("a", ["a", "b", "c"]);
     await members.start("b");

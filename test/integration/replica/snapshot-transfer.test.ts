@@ -138,18 +138,23 @@ testMembers(
   },
 );
 
-testMembers("entries that a slow follower once needed do not hold back writes", async (t, members) => {
-  const { replica: leader } = members.get("a");
-  let releaseFollower = (): void => undefined;
-  members.syncAfter("c", new Promise((resolve) => (releaseFollower = resolve)));
-  let row = 1;
-  while (leader.status().logBytes <= BOUND_BYTES * 0.75) await members.write("a", row++, 1, ROW_BYTES);
-  // Lets the last compaction finish while the follower still needs the entries.
-  await delay(500);
-  releaseFollower();
-  await open(members, "e");
-  t.equal(await members.tryWrite("a", row, 10, 2_000), "done");
-});
+testMembers(
+  "entries that a slow follower once needed do not hold back writes",
+  async (t, members) => {
+    const { replica: leader } = members.get("a");
+    let releaseFollower = (): void => undefined;
+    members.syncAfter("c", new Promise((resolve) => (releaseFollower = resolve)));
+    let row = 1;
+    while (leader.status().logBytes <= BOUND_BYTES * 0.75) await members.write("a", row++, 1, ROW_BYTES);
+    // Lets the last compaction finish while the follower still needs the entries.
+    await delay(500);
+    releaseFollower();
+    await open(members, "e");
+    t.equal(await members.tryWrite("a", row, 10, 2_000), "done");
+  },
+  // The leader keeps entries for a silent follower for only one election timeout.
+  { heartbeatMs: 50, electionMs: 20_000, electionMaxMs: 20_000 },
+);
 
 testMembers(
   "a full log holds back writes that are waiting for a dry run, but no reads",
