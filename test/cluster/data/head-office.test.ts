@@ -340,7 +340,7 @@ t.test("a site and its head office", async (t) => {
       "the line",
       WAIT_MS,
       async () =>
-        /^{"site":"0421","timeline":"\w+","id":\d+,"at":\d+,"topic":"fridge\/2","text":"4"}$/m.test(
+        /^{"site":"0421","keyId":"\w+","timeline":"\w+","id":\d+,"at":\d+,"topic":"fridge\/2","text":"4"}$/m.test(
           lines(),
         ) || null,
     );

@@ -283,8 +283,11 @@ t.test("damaged data is repaired automatically", async (t) => {
     const slot = (await quarantineOf(victim))[0];
     behind.start();
     victim.start();
-    const waiting = await behind.untilStatus("says what is missing", ({ problems }) =>
-      problems.some(({ id }) => id === "no-node-can-send-a-snapshot"),
+    const waiting = await behind.untilStatus(
+      "says what is missing",
+      ({ cluster, problems }) =>
+        // A node may hear of the other's problem before it has opened its own log.
+        cluster.voters > 0 && problems.some(({ id }) => id === "no-node-can-send-a-snapshot"),
     );
     t.match(waiting.cluster, { health: "no quorum: 2 of 3 voters, 1 of them without a database" });
     t.not((await behind.execute(["DELETE FROM kept WHERE id = 0"], "?timeout=3s")).status, 200);
