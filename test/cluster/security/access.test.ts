@@ -138,7 +138,7 @@ t.test("the network API requires TLS and access tokens", async (t) => {
     t.match(await runTrivet([...sql, ...files.slice(2)]), { code: 1, stderr: /Access token required/ });
     const plain = ["sql", "SELECT 7 AS n", "--api", "http://192.0.2.1:4001", ...files];
     t.match(await runTrivet(plain), { code: 2, stderr: /use https/ });
-    t.match(await operate(first, "token", "list"), /till-3 +writer +never\n.*wall +reader/);
+    t.match(await operate(first, "token", "list"), /till-3 +writer +never +operator\n.*wall +reader/);
   });
 
   await t.test("repeated bad tokens are rate-limited, but a valid token is not", async (t) => {
