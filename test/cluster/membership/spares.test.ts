@@ -56,9 +56,10 @@ t.test("a node without data serves the whole API, also while leaders are killed"
     let text = "";
     for await (const chunk of body ?? []) {
       text += Buffer.from(chunk);
-      if (text.includes("payload")) break;
+      if (text.includes('"row"')) break;
     }
-    t.match(text, /^\{"id":1\}\n\{"id":2,.*"row":\{"id":7\}\}\}\n$/);
+    // The audit trail's record of the spare's arrival may come at any time.
+    t.match(text.replace(/^.*"\$audit".*\n/m, ""), /^\{"id":\d\}\n\{"id":\d,.*"row":\{"id":7\}\}\}\n$/);
   });
 
   await t.test("SQL and objects", async (t) => {
