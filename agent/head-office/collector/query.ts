@@ -1,12 +1,12 @@
 import { existsSync } from "node:fs";
-import { type FlagSpec, type ParsedArguments, parseChoice } from "../../cli/command.ts";
+import { EXIT_CODE, type FlagSpec, type ParsedArguments, parseChoice } from "../../cli/command.ts";
 import { readResults } from "../../cli/sql/local-sqlite.ts";
 import { printAll } from "../../cli/sql/sql-shell.ts";
 import { SQL_MODES } from "../../cli/sql-mode.ts";
 import { SqliteError } from "../../core/store/data/statement-error.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { DEFAULT_FILE, readSqliteFile } from "../database/sqlite-file.ts";
-import { enterServiceDatabase } from "./service.ts";
+import { rerunAsService } from "./service.ts";
 
 export const QUERY_FLAGS: readonly FlagSpec[] = [
   {
@@ -18,12 +18,15 @@ export const QUERY_FLAGS: readonly FlagSpec[] = [
 ];
 
 /** Runs `trivet fleet sql`. */
-export async function query(args: ParsedArguments): Promise<void> {
+export async function query(args: ParsedArguments): Promise<number> {
   const mode = parseChoice(args, "mode", SQL_MODES) ?? "table";
-  const path =
-    args.text("file") ?? (existsSync(DEFAULT_FILE) ? null : enterServiceDatabase()) ?? DEFAULT_FILE;
+  const exitCode = args.has("file") || existsSync(DEFAULT_FILE) ? null : rerunAsService();
+  if (exitCode !== null) return exitCode;
   try {
-    await readSqliteFile(path, (file) => printAll(readResults(file, args.operand), mode));
+    await readSqliteFile(args.text("file") ?? DEFAULT_FILE, (file) =>
+      printAll(readResults(file, args.operand), mode),
+    );
+    return EXIT_CODE.done;
   } catch (cause) {
     throw cause instanceof SqliteError ? new TrivetError("sql-error", cause.message, { cause }) : cause;
   }

@@ -1,10 +1,10 @@
-import { execFile } from "node:child_process";
+import { execFile, spawnSync } from "node:child_process";
 import { existsSync } from "node:fs";
 import { mkdir, rename, rm, symlink } from "node:fs/promises";
 import { join, resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
-import { type FlagSpec, type ParsedArguments, printLines, UsageError } from "../../cli/command.ts";
+import { EXIT_CODE, type FlagSpec, type ParsedArguments, printLines, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
@@ -71,18 +71,20 @@ export async function installService(args: ParsedArguments): Promise<void> {
 }
 
 /**
- * Returns the path of the service's database, or null if there is no such service. For root, this process then continues as the service's
- * user, because a collector that has been taken over could have replaced the file with a link to any other. Throws a `UsageError` for others.
+ * Runs this command again as the service's user, in the directory of its database. Root must not open that file, because a collector that has
+ * been taken over could have replaced it with a link. Returns the exit code, or null if there is no such database. Throws a `UsageError`
+ * unless this is root.
  */
-export function enterServiceDatabase(): string | null {
+export function rerunAsService(): number | null {
   if (!existsSync(STATE)) return null;
   if (process.getuid?.() !== 0)
     throw new UsageError(`${DATABASE} belongs to the service ${NAME}. Put sudo before the command`);
-  process.setgroups?.([]);
-  process.setgid?.(NAME);
-  process.setuid?.(NAME);
-  process.chdir(STATE);
-  return DATABASE;
+  if (!existsSync(DATABASE)) return null;
+  // Some builds of Node 20 disable `process.setuid`.
+  const words = ["--user", NAME, "--", process.execPath, ...process.argv.slice(1)];
+  const { status, error } = spawnSync("runuser", words, { cwd: STATE, stdio: "inherit" });
+  if (error) throw new TrivetError("command-failed", messageOf(error), { cause: error });
+  return status ?? EXIT_CODE.failed;
 }
 
 /** Flags that are left out keep their values. Otherwise a new key could switch the service from PostgreSQL to an empty file. */
