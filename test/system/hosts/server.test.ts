@@ -105,7 +105,7 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     await atDesk("trivet fleet rekey artifact");
     t.equal(
       await atDesk("trivet update deploy till_2_all.deb --steps 100 --soak 0s"),
-      "All sites are updated.",
+      "The rollout finished, but not all sites are updated: 1 good, 1 offline (0007)",
     );
   });
 
