@@ -40,13 +40,17 @@ t.test("however many expensive writes one client sends, another's write waits fo
     "a put": () => till.put("sale"),
   };
 
-  /** Sends `FLOOD` writes, spread over all nodes, and counts how many of them are applied during each sale. */
+  /** Sends `FLOOD` writes, spread over all nodes, and counts how many of them run during each sale. `send` rejects if its write did not run. */
   const flood = async (t: Test, send: (agent: AgentProcess, nth: number) => Promise<unknown>) => {
     let ended = 0;
-    const writes = Array.from({ length: FLOOD }, async (_, nth) => {
-      // On a slow machine, some writes time out.
-      if (await send(agents[nth % agents.length] ?? leader, nth).catch(() => false)) ended += 1;
-    });
+    // On a slow machine, some writes time out in the queue.
+    const errors = new Set<string>();
+    const writes = Array.from({ length: FLOOD }, (_, nth) =>
+      send(agents[nth % agents.length] ?? leader, nth).then(
+        () => ended++,
+        (error) => errors.add(String(error)),
+      ),
+    );
     await Promise.race(writes);
     for (const [name, sell] of Object.entries(sales)) {
       const before = ended;
@@ -55,17 +59,20 @@ t.test("however many expensive writes one client sends, another's write waits fo
     }
     t.ok(ended < FLOOD, "the flood lasted for all sales");
     await Promise.all(writes);
-    t.ok(ended > 0, "the writes are valid");
+    t.ok(ended > 0, "the writes are valid", { errors });
   };
 
   await t.test("etcd transactions that each compare many keys", (t) =>
     flood(t, (agent) => txn(agent, { compare: [{ ...below("many"), target: 0, result: 1, version: 0 }] })),
   );
 
-  const compute = async (agent: AgentProcess, nth: number, name: string): Promise<boolean> => {
+  const compute = async (agent: AgentProcess, nth: number, name: string): Promise<void> => {
     const numbers = `WITH RECURSIVE ${name}(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM ${name} WHERE i < ${40 * KEYS + nth})`;
     const sql = `UPDATE stock SET count = (${numbers} SELECT count(*) FROM ${name}) WHERE item = 'rice'`;
-    return (await agent.execute([sql])).results?.[0]?.rows_affected === 1;
+    const answer = await agent.execute([sql]);
+    // On a busy machine, the statement runs for over a second, and the leader cancels it. It has had its turn all the same.
+    const hasRun = answer.results?.[0]?.rows_affected === 1 || answer.code === "too-expensive";
+    if (!hasRun) throw new Error(JSON.stringify(answer));
   };
   await t.test("SQL that computes for long, on the same table as the sales", (t) =>
     flood(t, (agent, nth) => compute(agent, nth, "numbers")),
