@@ -14,7 +14,7 @@ export async function pollSite(args: ParsedArguments, site: string): Promise<Pol
     return (await withBroker(args, (broker) => broker.reports({ only: site }))).get(site) ?? null;
   } catch (error) {
     if (!isTrivetError(error, "broker-unreachable")) throw error;
-    tell(`Warning: ${error.message} ${unchecked(site)}`);
+    printNote(`Warning: ${error.message} ${unchecked(site)}`);
     return null;
   }
 }
@@ -33,14 +33,16 @@ export async function refreshClusterKey(
   // A site that has never connected with its present credentials has no report.
   if (!report)
     return polled && knownFleet().sites[site]?.replaced
-      ? tell(
+      ? printNote(
           `This card brings site ${site} its new credentials. The site is offline, so the cluster key cannot be checked. Prepare spare cards only after the site has reconnected.`,
         )
       : undefined;
   if (report.clusterKey === hexKeyId(readClusterKey(path).key))
     return hasAnswered
       ? undefined
-      : tell(`Warning: The site is not responding, and its last report had this key. ${unchecked(site)}`);
+      : printNote(
+          `Warning: The site is not responding, and its last report had this key. ${unchecked(site)}`,
+        );
   try {
     await fetchClusterKey(args, site);
   } catch (cause) {
@@ -48,15 +50,11 @@ export async function refreshClusterKey(
     const message = `Site ${site} has changed its cluster key, and the new one cannot be fetched: ${messageOf(cause)}\nThe card is unchanged. ${advice}`;
     throw new TrivetError("command-failed", message, { cause });
   }
-  tell(
+  printNote(
     `Site ${site} has changed its cluster key. Saved the new one in ${path}. Earlier spare cards no longer work.`,
   );
 }
 
 function unchecked(site: string): string {
   return `If site ${site} has changed its cluster key, this box will not join.`;
-}
-
-function tell(text: string): void {
-  printNote(text);
 }
