@@ -29,12 +29,17 @@ export const QUOTA_FLAG: FlagSpec = {
   doc: `how many MiB one site may add to the database in a day (default ${QUOTA_MIB})`,
 };
 
+/** Returns the database that `--into` or the environment names, if any. */
+export function readInto(args: ParsedArguments): string | undefined {
+  return args.text("into") ?? (process.env["TRIVET_FLEET_INTO"] || undefined);
+}
+
 /** Runs `trivet fleet collect` until it is killed. It reconnects if the broker fails, or if `fleet.json` changes. */
 export async function collect(args: ParsedArguments): Promise<void> {
   const [key, isOwn] = [COLLECTOR_KEY.read(args), parsePart(args.text("part") ?? "1/1")];
   const { fleet: name } = knownFleet();
   const bytesPerDay = MIB * parseQuota(args.text(QUOTA_FLAG.name) ?? `${QUOTA_MIB}`);
-  const into = args.text("into") ?? (process.env["TRIVET_FLEET_INTO"] || DEFAULT_FILE);
+  const into = readInto(args) ?? DEFAULT_FILE;
   const database = into === "-" ? null : await openDatabase(into);
   const store = database && new OfficeStore(database, name, clock);
   const sink = store === null ? linesSink() : databaseSink(store);

@@ -13,6 +13,7 @@ import { DEFAULT_FILE, hasWriter, readSqliteFile } from "../database/sqlite-file
 import { PUBLISHED } from "../fleet/broker/published.ts";
 import { FLEET_FILE, knownFleet } from "../fleet/directory/fleet-file.ts";
 import { COLLECTOR_KEY, passwordPath, SECRETS } from "../fleet/directory/secrets.ts";
+import { readInto } from "./collect.ts";
 
 /**
  * The collector parses what any site sends, so it must not run as the user who has the signing keys. As a service, it has a user of its
@@ -42,11 +43,11 @@ export async function installService(args: ParsedArguments): Promise<void> {
     throw new UsageError("--install needs systemd, and must run as root. Put sudo before the command");
   const { fleet } = knownFleet();
   COLLECTOR_KEY.read(args);
-  if (args.text("into")?.includes("://") === false)
+  const settings = readSettings(args);
+  if (settings["into"]?.includes("://") === false)
     throw new UsageError(
       `With --install, --into must be a postgres:// URL. Without it, the service uses ${DATABASE}`,
     );
-  const settings = readSettings(args);
   const installed = join(CONFIG, FLEET_FILE);
   if (existsSync(installed) && JSON.parse(readTextFile(installed)).fleet !== fleet)
     throw new UsageError(
@@ -66,7 +67,8 @@ export async function installService(args: ParsedArguments): Promise<void> {
   await start();
   printLines([
     ...(isMoved ? [`Moved the data to ${DATABASE}. You can delete ${DEFAULT_FILE}.old.`] : []),
-    `The collector is running as the user ${NAME}. To read its log, run: sudo journalctl -u ${NAME}`,
+    `The collector is running as the user ${NAME}, and writes to ${settings["into"] ? "PostgreSQL" : DATABASE}.`,
+    `To read its log, run: sudo journalctl -u ${NAME}`,
   ]);
 }
 
@@ -90,7 +92,7 @@ export function rerunAsService(): number | null {
 /** Flags that are left out keep their values. Otherwise a new key could switch the service from PostgreSQL to an empty file. */
 function readSettings(args: ParsedArguments): Settings {
   const given = [...FILE_FLAGS, ...PLAIN_FLAGS, "into", "broker"].flatMap((name) => {
-    const value = args.text(name);
+    const value = name === "into" ? readInto(args) : args.text(name);
     return value === undefined ? [] : [[name, FILE_FLAGS.includes(name) ? readTextFile(value) : value]];
   });
   return { ...(existsSync(SETTINGS) && JSON.parse(readTextFile(SETTINGS))), ...Object.fromEntries(given) };

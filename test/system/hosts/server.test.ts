@@ -68,9 +68,15 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     await atDesk("timeout 10 trivet fleet collect || true");
     await t.rejects(atDesk("trivet fleet collect --install"), /must run as root/);
     t.match(
-      await asRoot("trivet fleet collect --install"),
-      /Moved the data.*is running as the user trivet-collector/s,
+      await asRoot("trivet fleet collect --install --site-quota 7"),
+      /Moved the data.*is running as the user trivet-collector, and writes to \/var/s,
     );
+    await t.rejects(
+      asRoot("TRIVET_FLEET_INTO=other.db trivet fleet collect --install"),
+      /must be a postgres/,
+    );
+    await asRoot("trivet fleet collect --install");
+    t.match(await sh(office, "systemctl cat trivet-collector"), "--site-quota=7", "it keeps its flags");
     await office.shutDown();
     await office.boot();
     await eventually("it has the site", async () => /0421/.test(await asRoot(query)) || null);
