@@ -67,3 +67,9 @@ export function findThefts(present: Credentials, next: Credentials): readonly Th
     ? replaced.slice(nth).flatMap(({ theft }) => theft ?? [])
     : null;
 }
+
+/** A later list may come from a forged report, so a node must be on all of them. Only a list that a person has made overrides earlier ones. */
+export function isStaying(nodeId: string, thefts: readonly Theft[]): boolean {
+  const byHand = thefts.findLastIndex(({ tokenRevision }) => tokenRevision === null);
+  return thefts.slice(Math.max(0, byHand)).every(({ staying }) => staying.includes(nodeId));
+}

@@ -20,9 +20,10 @@ for (const engine of ENGINES)
       "CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)",
       "CREATE TABLE stock (sku PRIMARY KEY)",
     );
-    const till = (
-      await office.run("token create till --role writer --data", shop.box.directory, "--api", shop.box.url)
-    ).trim();
+    const createToken = async (box: typeof shop.box, name: string, role: string) =>
+      (await operate(box, "token", "create", name, "--role", role)).trim();
+    const till = await createToken(shop.box, "till", "writer");
+    const manager = await createToken(shop.box, "manager", "admin");
     await company.untilCurrent("0421", shop);
     await shop.sell(10, 100);
     await shop.execute("DELETE FROM sale WHERE id <= 4");
@@ -37,7 +38,7 @@ for (const engine of ENGINES)
     intruder.start();
     const history = async () => (await company.view("0421")).events.map(({ event }) => event).join("\n");
     await company.until(null, async () => /A new box has joined: printer \(/.test(await history()), true);
-    const backdoor = (await operate(intruder, "token", "create", "backdoor", "--role", "admin")).trim();
+    const backdoor = await createToken(intruder, "backdoor", "writer");
     await company.untilRows(
       "0421",
       "SELECT payload ->> 'name' FROM trivet_message WHERE payload ->> 'event' = 'node joined'",
@@ -105,7 +106,12 @@ for (const engine of ENGINES)
     const statusWith = async (token: string) =>
       (await fetch(`${shop.box.url}/cluster/key`, { headers: { authorization: `Bearer ${token}` } })).json();
     t.match(await statusWith(backdoor), { code: "not-operator" }, "the thief's token is revoked");
-    t.match(await statusWith(till), { code: "role-too-low" }, "an earlier token is not");
+    t.match(
+      await statusWith(manager),
+      { code: "not-operator" },
+      "so is every admin's, since it may be on the card",
+    );
+    t.match(await statusWith(till), { code: "role-too-low" }, "other earlier tokens are not");
 
     await company.untilCurrent("0421", shop);
     t.strictSame(await company.rows(SALES), ["100 10 5 0", "200 10 1 0"]);

@@ -1,6 +1,6 @@
 import { generateKeyPairSync } from "node:crypto";
 import { t } from "tap";
-import { findThefts, signOrder } from "../../../agent/services/fleet/order.ts";
+import { findThefts, isStaying, signOrder, type Theft } from "../../../agent/services/fleet/order.ts";
 import { idOfKey } from "../../../agent/services/fleet/signature.ts";
 
 const newKey = () => generateKeyPairSync("ed25519").privateKey;
@@ -30,4 +30,13 @@ t.test("findThefts() follows only the part of an order that the site has not car
     order: signOrder({ keyId: idOfKey(third), replaced }, first),
   };
   t.throws(() => findThefts(siteWith(first), forged), { code: "untrusted" }, "the thief has the site's key");
+});
+
+t.test("isStaying() needs a node on every list since the last one that a person has made", async (t) => {
+  const reported = (...staying: string[]) => ({ sinceMs: 1, staying, tokenRevision: 3 });
+  const byHand = (...staying: string[]) => ({ sinceMs: 1, staying, tokenRevision: null });
+  const staying = (...thefts: Theft[]) => ["a", "b", "c"].filter((nodeId) => isStaying(nodeId, thefts));
+  t.strictSame(staying(reported("a", "b"), reported("a", "c")), ["a"], "the second report may be forged");
+  t.strictSame(staying(reported("a"), byHand("a", "b")), ["a", "b"], "--keep corrects an earlier order");
+  t.strictSame(staying(reported("a"), byHand("a", "b"), reported("b", "c")), ["b"]);
 });

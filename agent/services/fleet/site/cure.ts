@@ -6,7 +6,7 @@ import type { AccessTokens } from "../../../core/security/access-tokens.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { isSignedBy, publicKeyOf, signAs } from "../../../platform/crypto/identity-key.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
-import { findThefts, openOrder, type Theft } from "../order.ts";
+import { findThefts, isStaying, openOrder, type Theft } from "../order.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 import { shortId } from "./fleet-report.ts";
 
@@ -177,10 +177,4 @@ export class Cure {
       others.map(({ nodeId }) => bus.request(nodeId, LEND, Buffer.from(text), { timeoutMs: TIMEOUT_MS })),
     );
   }
-}
-
-/** A later list may come from a forged report, so a node must be on all of them. Only a list that a person has made overrides earlier ones. */
-function isStaying(nodeId: string, thefts: readonly Theft[]): boolean {
-  const byHand = thefts.findLastIndex(({ tokenRevision }) => tokenRevision === null);
-  return thefts.slice(Math.max(0, byHand)).every(({ staying }) => staying.includes(nodeId));
 }
