@@ -1,5 +1,6 @@
 import { once } from "node:events";
 import { appendFile, readFile, writeFile } from "node:fs/promises";
+import { connect as connectTcp } from "node:net";
 import { connect, type TLSSocket } from "node:tls";
 import { connectAsync } from "mqtt";
 import { generate, type Packet } from "mqtt-packet";
@@ -132,6 +133,17 @@ t.test("no login and no stranger can stop the fleet's broker", async (t) => {
       await Promise.all(
         Array.from({ length: 50 }, async () => (await open(t)).write(Buffer.of(0x10, 0x80, 0xd0, 0x0f))),
       );
+    await assertServing(t);
+  });
+
+  await t.test("8,000 strangers announce a large TLS handshake", async (t) => {
+    const announce = async (): Promise<void> => {
+      const socket = connectTcp({ host: new URL(broker).hostname, port: 8883 }).on("error", () => undefined);
+      t.teardown(() => void socket.destroy());
+      await once(socket.resume(), "connect");
+      socket.write(Buffer.from("160301000401020000", "hex"));
+    };
+    for (let nth = 0; nth < 8_000; nth += 50) await Promise.all(Array.from({ length: 50 }, announce));
     await assertServing(t);
   });
 
