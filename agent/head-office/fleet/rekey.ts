@@ -12,7 +12,9 @@ import {
   type SoftwareEntry,
   signDocument,
 } from "../../services/fleet/document/fleet-document.ts";
+import { parseOrder } from "../../services/fleet/order.ts";
 import { findSigners, idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
+import { parseEnrolment } from "../../services/fleet/site/enrolment.ts";
 import {
   followSuccessions,
   isKept,
@@ -24,8 +26,8 @@ import type { FleetBroker } from "./broker/fleet-broker.ts";
 import { publicPem, withBroker } from "./broker/with-broker.ts";
 import { recordAtDesk } from "./directory/desk-log.ts";
 import { DOCUMENT_FILE, editDocument } from "./directory/document-file.ts";
-import { FLEET_FILE, knownFleet, writeFleet } from "./directory/fleet-file.ts";
-import { artifactKeyFlag, GRANT_KEY } from "./directory/secrets.ts";
+import { FLEET_FILE, type Fleet, knownFleet, writeFleet } from "./directory/fleet-file.ts";
+import { artifactKeyFlag, GRANT_KEY, sitePaths } from "./directory/secrets.ts";
 import { assertServerPresent, replaceAuthority, SERVER, UPDATES } from "./directory/server.ts";
 import { listValidGrants } from "./grants.ts";
 import { publishFirst, updateDocumentFile } from "./install.ts";
@@ -37,7 +39,10 @@ import { nextVersion, readSigners } from "./signers.ts";
 const SIGNING_KEYS = {
   grant: {
     path: GRANT_KEY.defaultPath,
-    findKept: async ({ fleet }: FleetBroker, trust: Trust) => listValidGrants(fleet, trust),
+    findKept: async ({ fleet }: FleetBroker, trust: Trust) => [
+      ...listValidGrants(fleet, trust),
+      ...listOrders(fleet),
+    ],
   },
   artifact: { path: artifactKeyFlag().defaultPath, findKept: readPublishedManifests },
 };
@@ -113,6 +118,15 @@ async function succeed(
   ]);
 }
 
+/** Returns the order in each site file. Its card may still be on the way to the site. */
+function listOrders({ sites }: Fleet): readonly Vouched[] {
+  return Object.entries(sites).flatMap(([site, { replaced }]) => {
+    const { credentials } = sitePaths(site);
+    const { order } = replaced && existsSync(credentials) ? parseEnrolment(readTextFile(credentials)) : {};
+    return order === undefined ? [] : { name: `the order for ${site}`, signed: parseOrder(order).signed };
+  });
+}
+
 /** Reads the manifest of each artifact that a published document names. Rejects with a `UsageError` if one is missing or forged. */
 async function readPublishedManifests(
   broker: FleetBroker,
@@ -169,5 +183,6 @@ async function rekeyServer(args: ParsedArguments): Promise<void> {
     "Replaced the server's CA and its TLS key. The old CA vouches for the new one, so every site can still connect. Next steps:",
     `- Run sudo ${SERVER}/install.sh. If the server is another machine, copy ${SERVER}/ there first.`,
     `- Run trivet fleet publish. ${DOCUMENT_FILE} now tells the sites to trust only the new CA.`,
+    `- Then pass ${FLEET_FILE} on to every other desk and collector. They trust the old CA until they have it.`,
   ]);
 }

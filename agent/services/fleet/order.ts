@@ -2,8 +2,8 @@ import type { KeyObject } from "node:crypto";
 import * as v from "valibot";
 import { integer, object, type Parsed, parse } from "../../core/config/schema.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { idOfKey, openJson, signJson } from "./signature.ts";
-import { followSuccessions } from "./succession.ts";
+import { idOfKey, parseSignedJson, type SignedJson, signJson, verifySigned } from "./signature.ts";
+import { followSuccessions, isKept, type Trust } from "./succession.ts";
 
 /** What a site was before a theft. A thief can forge the site's reports, so this comes from one that head office had received earlier. */
 const THEFT = object({
@@ -40,15 +40,26 @@ export function signOrder(order: Order, grantKey: KeyObject): string {
 }
 
 /** Throws `untrusted` or `malformed-message`. */
-export function openOrder(signed: string, grantKey: KeyObject): Order {
-  const malformed = (fault: string) => new TrivetError("malformed-message", `Invalid order: ${fault}.`);
-  return parse(ORDER, openJson("order", Buffer.from(signed), [grantKey], malformed).content, malformed);
+export function openOrder(text: string, grantKey: KeyObject, kept: Trust["kept"] = []): Order {
+  const { content, signed, signatures } = parseOrder(text);
+  if (!isKept(signed, kept)) verifySigned("order", signed, signatures, [grantKey]);
+  return parse(ORDER, content, malformed);
+}
+
+/** Verifies nothing. Throws `malformed-message`. */
+export function parseOrder(text: string): SignedJson {
+  return parseSignedJson(Buffer.from(text), malformed);
+}
+
+function malformed(fault: string): TrivetError {
+  return new TrivetError("malformed-message", `Invalid order: ${fault}.`);
 }
 
 interface Credentials {
   readonly identity: KeyObject;
   readonly grantKey?: KeyObject;
   readonly successions?: readonly string[];
+  readonly keptGrants?: Trust["kept"];
   readonly order?: string;
 }
 
@@ -61,7 +72,8 @@ export function findThefts(present: Credentials, next: Credentials): readonly Th
     return null;
   // The broker no longer lets this site in, so it may not have heard that the grant key was replaced.
   const [grantKey = present.grantKey] = followSuccessions([present.grantKey], next.successions ?? []).keys;
-  const { keyId, replaced } = openOrder(next.order, grantKey);
+  // Or it has heard of a replacement that was made after the order.
+  const { keyId, replaced } = openOrder(next.order, grantKey, present.keptGrants);
   const nth = replaced.findIndex((each) => each.keyId === idOfKey(present.identity));
   return nth >= 0 && keyId === idOfKey(next.identity)
     ? replaced.slice(nth).flatMap(({ theft }) => theft ?? [])

@@ -1,7 +1,14 @@
 import { generateKeyPairSync } from "node:crypto";
 import { t } from "tap";
-import { findThefts, isStaying, signOrder, type Theft } from "../../../agent/services/fleet/order.ts";
+import {
+  findThefts,
+  isStaying,
+  parseOrder,
+  signOrder,
+  type Theft,
+} from "../../../agent/services/fleet/order.ts";
 import { idOfKey } from "../../../agent/services/fleet/signature.ts";
+import { followSuccessions, signSuccession } from "../../../agent/services/fleet/succession.ts";
 
 const newKey = () => generateKeyPairSync("ed25519").privateKey;
 
@@ -24,6 +31,18 @@ t.test("findThefts() follows only the part of an order that the site has not car
   t.equal(findThefts(siteWith(third), card), null);
   t.equal(findThefts(siteWith(newKey()), card), null, "an old card, or another site's");
   t.equal(findThefts(siteWith(first), { ...card, identity: newKey() }), null, "the order names the new key");
+  const successor = newKey();
+  const { kept } = followSuccessions(
+    [grantKey],
+    [signSuccession(grantKey, successor, [parseOrder(card.order).signed])],
+  );
+  const ahead = { identity: second, grantKey: successor };
+  t.throws(() => findThefts(ahead, card), { code: "untrusted" });
+  t.strictSame(
+    findThefts({ ...ahead, keptGrants: kept }, card),
+    [late],
+    "a succession can keep an order valid",
+  );
   const forged = {
     identity: third,
     grantKey: first,
