@@ -51,12 +51,14 @@ export const LOCKED_OUT = `A new cluster key also brings a new CA. That locks ou
 - spare cards, key files and join tokens that were made before now
 - every kubeconfig from trivet kubeconfig, and every client certificate for etcd
 - devices and programs that trust the output of trivet key show --ca, until they have the new one
-- devices that pin the MQTT broker's key, until they pin the new one
-Access tokens and grants keep working. A member that is switched off gets the new key when it returns.`;
+- devices that pin the MQTT broker's key, until they pin the new one`;
 
 /** Tells the user whom a new cluster key will lock out, and then calls `confirm`. */
 export async function confirmNewKey(apis: readonly ApiAddress[], args: ParsedArguments): Promise<void> {
   printNote(LOCKED_OUT);
+  printNote(
+    "Access tokens and grants keep working. A member that is switched off gets the new key when it returns.",
+  );
   await confirm("The cluster key will change.", apis, args);
 }
 

@@ -2,6 +2,7 @@ import { createReadStream, createWriteStream, rmSync } from "node:fs";
 import { mkdtemp, realpath, rename, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
+import { createInterface } from "node:readline";
 import { pipeline as pipe, type Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
 import type { Loaded, LoadRequest } from "../core/datastore/sql-service.ts";
@@ -12,6 +13,7 @@ import { systemErrorCode } from "../platform/files/directory.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { errorForFailover, firstApi, parseResponse, readResponse, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
+import { printData } from "./command.ts";
 import { Progress, uploadFile, withStallTimeout } from "./transfer.ts";
 
 /** These HTTP statuses mean that an agent has no data or cannot serve it now, so the next agent is tried. */
@@ -82,6 +84,11 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
 }
 
 async function saveAs(path: string, content: Readable): Promise<void> {
+  // A site's data must not control the terminal.
+  if (path === "-" && process.stdout.isTTY) {
+    for await (const line of createInterface({ input: content })) printData([line]);
+    return;
+  }
   if (path === "-") return pipeline(content, process.stdout, { end: false });
   const partial = `${path}.part`;
   const cancelRemoval = removeOnSignal(partial);
