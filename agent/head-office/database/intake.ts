@@ -129,8 +129,9 @@ export class Intake {
   }
 
   /**
-   * A batch may repeat messages, but if one has another time than the stored message with its id, the site's disk has gone back. Resolves
-   * with the id up to which both agree, or with null if they do not differ.
+   * A batch may repeat messages, but if one has another time than the stored message with its id, the site's disk has gone back. So it has
+   * if head office lacks one although its position is beyond the end of the site's stream, or else a thief has claimed that position.
+   * Resolves with the id up to which both agree, or with null if they do not differ.
    */
   async #findDivergence(
     site: string,
@@ -146,7 +147,8 @@ export class Intake {
     );
     const stored = new Map(rows.map(([id, at]) => [Number(id), Date.parse(`${at}`)]));
     let agreed = first.id - 1;
-    for (const { id, at } of repeated.filter((message) => stored.has(message.id))) {
+    const isBeyond = last > batch.last + batch.backlog;
+    for (const { id, at } of repeated.filter((message) => isBeyond || stored.has(message.id))) {
       if (stored.get(id) !== Math.min(at, TIME_MAX)) return agreed;
       agreed = id;
     }

@@ -47,6 +47,9 @@ export async function readTheft(
       throw new UsageError(
         "--keep needs full node ids of 32 digits, as trivet node list --json shows them on a box",
       );
+    const kept = ids.map((nodeId) => ({ nodeId, name: nodeId }));
+    const both = wordsOf("stolen").find((word) => matchNodes(word, kept).length > 0);
+    if (both !== undefined) throw new UsageError(`${both} is stolen, so it cannot be in --keep`);
     return { theft: { sinceMs, staying: ids, tokenRevision: null }, staying: ids.map(shortId) };
   }
   const { boxes, tokenRevision } = await fetchRoster(args, site, sinceMs);

@@ -63,6 +63,10 @@ for (const engine of ENGINES)
     t.match(await company.rows(SALES), [/^7 /, /^100 /], "the forgeries count");
     thief.leave();
     await shop.sell(10, 200);
+    // A restart saves the wait for the site's next attempt to connect.
+    await shop.box.stop();
+    shop.box.start();
+    await company.untilRows(null, "SELECT count(*) FROM sale WHERE cents = 200", "10");
     await shop.execute("DELETE FROM sale WHERE id IN (7, 11)");
 
     const rekey = (...flags: readonly string[]) =>
@@ -71,6 +75,10 @@ for (const engine of ENGINES)
     t.match(await rekey("--stolen=printer", `--since=${since}`), {
       code: 2,
       stderr: /had no box printer\. It had till \(/,
+    });
+    t.match(await rekey("--stolen=abcdef01", `--keep=${"abcdef01".repeat(4)}`, `--since=${since}`), {
+      code: 2,
+      stderr: /cannot be in --keep/,
     });
     t.match(await rekey("--stolen=card", "--since=2d"), {
       code: 1,
