@@ -22,6 +22,7 @@ import { tokenCommand } from "./cli/commands/token.ts";
 import { devCommand } from "./cli/dev/dev.ts";
 import { doctorCommand } from "./cli/doctor/doctor.ts";
 import { completionCommand, type HelpSection } from "./cli/help-text.ts";
+import { appCommand } from "./head-office/commands/app.ts";
 import { cardCommand } from "./head-office/commands/card.ts";
 import { fleetCommand } from "./head-office/commands/fleet.ts";
 import { grantCommand } from "./head-office/commands/grant.ts";
@@ -63,7 +64,10 @@ export const SECTIONS: readonly HelpSection[] = [
     commands: [sqlCommand, importCommand, captureCommand, backupCommand, restoreCommand, recoverCommand],
   },
   { title: "Kubernetes", commands: [kubectlCommand, kubeconfigCommand, imageCommand, addonCommand] },
-  { title: "Fleet", commands: [fleetCommand, siteCommand, cardCommand, rolloutCommand, updateCommand] },
+  {
+    title: "Fleet",
+    commands: [appCommand, fleetCommand, siteCommand, cardCommand, rolloutCommand, updateCommand],
+  },
   { title: "Security", commands: [keyCommand, tokenCommand(exclusively(createDeviceToken)), grantCommand] },
   {
     title: "Run by systemd and hooks",

@@ -480,8 +480,10 @@ const INTERNAL_ERRORS = {
   "publish-unconfirmed": FAILED,
   /** Head office's database cannot store a value that a site has sent. */
   "value-refused": refused(422),
-  /** A workload could not be applied to Kubernetes. The message gives the reason. */
-  "workload-failed": refused(422),
+  /** An app's release is invalid, or has not become ready. The message gives the reason. */
+  "release-failed": refused(422),
+  /** A site lacks a value or a label that an app's release uses. The site goes on by itself once it has that. */
+  "value-missing": refused(422),
 
   // The command line
   /** The command failed for a reason that has no code of its own. */

@@ -141,7 +141,7 @@ async function openShared(core: Core): Promise<Node> {
 }
 
 function installUpdates(context: Context, node: Node, { kubernetes }: Later): UpdateService {
-  const { nodeId, clusterId, status, access } = node;
+  const { nodeId, clusterId, status } = node;
   const { settings, live, manager, services, restart } = node.agent;
   const { objects, database } = node.cluster.datastore;
   return new UpdateService({
@@ -149,7 +149,6 @@ function installUpdates(context: Context, node: Node, { kubernetes }: Later): Up
     nodeId,
     clusterId,
     status,
-    access,
     settings,
     live,
     manager,
@@ -210,6 +209,21 @@ function followFleet(context: Context, node: Node, updates: UpdateService, later
     siteFile: settings.siteFile,
     keepaliveS: () => settings.fleetKeepaliveS,
     names: memberNames,
+    loadApps: async (scope) => {
+      const { SiteApps } = await import("./apps/site/site-apps.ts");
+      return new SiteApps({
+        ...context,
+        scope,
+        nodeId,
+        clusterId,
+        settings,
+        access,
+        dataPath: node.own.data.path,
+        objects: datastore.objects,
+        bus: node.network.bus,
+        kubernetes: later.kubernetes,
+      });
+    },
   });
 }
 

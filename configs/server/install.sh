@@ -1,10 +1,10 @@
 #!/bin/sh
-# Makes this machine the server of the fleet @FLEET@: installs Mosquitto, nginx and Node.js, and runs them with the files in this directory.
+# Makes this machine the server of the fleet @FLEET@: installs Mosquitto, nginx, a registry and Node.js, and runs them with the files in this directory.
 # The directory must stay where it is. Run the script again after you have moved it or edited a file.
 set -eu
 
 directory=$(dirname "$(realpath "$0")")
-services="trivet-broker.service trivet-updates.service"
+services="trivet-broker.service trivet-registry.service trivet-web.service"
 
 fail() {
     echo "$1" >&2
@@ -13,7 +13,7 @@ fail() {
 
 [ "$(id -u)" = 0 ] || fail "Run this script as root: sudo $0"
 [ -d /run/systemd/system ] && command -v apt-get >/dev/null ||
-    fail "This script needs Debian or Ubuntu with systemd. On other systems, see the first lines of mosquitto.conf and nginx.conf."
+    fail "This script needs Debian or Ubuntu with systemd. On other systems, see the first lines of mosquitto.conf, nginx.conf and registry.yml."
 case $directory in
 *[!A-Za-z0-9/._-]*) fail "Move $directory to a path that has only letters, digits, dots, dashes and underscores." ;;
 esac
@@ -23,8 +23,8 @@ installed=/etc/systemd/system/trivet-broker.service
     fail "This machine is the server of another fleet. To replace that one, delete $installed first."
 
 missing=
-for program in mosquitto nginx; do
-    [ -x "/usr/sbin/$program" ] || missing="$missing $program"
+for program in mosquitto nginx docker-registry; do
+    [ -x "/usr/sbin/$program" ] || [ -x "/usr/bin/$program" ] || missing="$missing $program"
 done
 node=
 [ -x /usr/bin/node ] || [ -x /usr/local/bin/node ] || node=" nodejs"
@@ -54,11 +54,11 @@ for service in $services; do
     systemctl --quiet restart "$service" || true
 done
 
-# Neither server tells systemd when it listens. If nginx cannot, it gives up after 2.5 seconds.
+# No server tells systemd when it listens. If nginx cannot, it gives up after 2.5 seconds.
 sleep 4
 for service in $services; do
     systemctl --quiet is-active "$service" && [ "$(systemctl show --property=NRestarts --value "$service")" = 0 ] && continue
     journalctl --no-pager --lines=10 --unit="$service" >&2
     fail "$service does not start. Fix the cause above, and run this script again."
 done
-echo "The broker and the web server are running. The sites must be able to reach @HOST@ on the TCP ports @BROKER_PORT@ and @WEB_PORT@."
+echo "The broker and the registry are running. The sites must be able to reach @HOST@ on the TCP ports @BROKER_PORT@ and @WEB_PORT@."

@@ -2,8 +2,16 @@ import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { KEY_RECORD_BODY } from "../security/keys/key-record.ts";
 import type { ObjectWrite } from "../store/data/objects.ts";
 
-/** These object kinds hold credentials (hashed, or encrypted per node), the site's fleet identity, or URLs that may contain a password. */
-const SECRET_KINDS: readonly string[] = ["access", "cluster", "fleet", "token", "update"];
+/** These object kinds hold credentials (hashed, or encrypted per node), the site's fleet identity, an app's log lines, or URLs that may contain a password. */
+const SECRET_KINDS: readonly string[] = [
+  "access",
+  "app",
+  "app-release",
+  "cluster",
+  "fleet",
+  "token",
+  "update",
+];
 
 /** The cluster recreates objects of these kinds if they are lost. */
 const ROUTINE_KINDS: readonly string[] = [
@@ -38,7 +46,8 @@ export function isInternalWrite(write: ObjectWrite): boolean {
  */
 export function isAutomaticWrite(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;
-  if (ROUTINE_KINDS.includes(write.key.kind) || write.key.kind === "update") return true;
+  if (ROUTINE_KINDS.includes(write.key.kind) || ["app", "app-release", "update"].includes(write.key.kind))
+    return true;
   if (write.key.kind === "fleet")
     return write.key.name !== "enrolment" || (write.kind === "put" && isFromFile(write.body));
   if (write.key.kind !== "cluster") return false;

@@ -343,6 +343,20 @@ export const PROBLEM_KINDS = {
     remedy: "Check that the app is running, and that it reports its health after it reads its configuration.",
   },
 
+  // Apps
+  "an-app-is-failing": {
+    severity: "warning",
+    remedy: "Run `trivet app status APP` at head office. It shows the events and the last log lines.",
+  },
+  "a-release-has-failed": {
+    severity: "warning",
+    remedy: "Run `trivet app status APP` at head office. Then deploy a fix, or run `trivet app retry APP`.",
+  },
+  "a-release-is-waiting": {
+    severity: "warning",
+    remedy: "Provide what the message names. The site then goes on by itself.",
+  },
+
   // Head office
   "head-office-is-unreachable": {
     severity: "warning",

@@ -1,4 +1,5 @@
 import { type CommandGroup, JSON_FLAG } from "../../cli/command.ts";
+import { KEEP_FLAG, prune } from "../apps/prune.ts";
 import { collect, QUOTA_FLAG } from "../collector/collect.ts";
 import { QUERY_FLAGS, query } from "../collector/query.ts";
 import { INSTALL_FLAG, installService } from "../collector/service.ts";
@@ -11,6 +12,7 @@ import { COLLECTOR_KEY, FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
 import { get, plan, publish, seal } from "../fleet/publish.ts";
+import { REGISTRY_LOGIN_FLAG } from "../fleet/registry.ts";
 import { rekeyFleet } from "../fleet/rekey.ts";
 import { showSites } from "../fleet/show-sites.ts";
 
@@ -106,14 +108,22 @@ export const fleetCommand: CommandGroup = {
     },
     {
       name: "rekey",
-      summary: "replace the grant key, the artifact key or the server's CA, with the old key's signature",
-      operands: "grant|artifact|ca",
+      summary: "replace the grant key, the artifact key, the apps' sealing key or the server's CA",
+      operands: "grant|artifact|sealing|ca",
       flags: [FLEET_KEY, ...BROKER_FLAGS],
       examples: {
+        "trivet fleet rekey sealing": "after a theft; lists the apps' secrets that must change",
         "trivet fleet rekey grant": "the grants in fleet.json stay valid, and any forged ones end",
         "trivet fleet rekey artifact": "the published software stays valid",
       },
       run: exclusively(rekeyFleet),
+    },
+    {
+      name: "prune",
+      summary: "delete old releases and artifacts from the registry",
+      flags: [KEEP_FLAG, REGISTRY_LOGIN_FLAG, ...BROKER_FLAGS],
+      examples: { "trivet fleet prune --keep 5": "keeps the newest five, and all that a site should run" },
+      run: prune,
     },
     {
       name: "collect",

@@ -76,8 +76,6 @@ const createCommand: Command = {
   examples: {
     "trivet update create app-12.tvt app_12_arm64.deb --name app --version 12 --key artifact.key":
       "packs and signs a Debian package",
-    "trivet update create menu-31.tvt menu.yaml images.tar --name menu --version 31 --key artifact.key":
-      "packs Kubernetes manifests and their images as a workload",
   },
   async run(args) {
     const [path = "", ...files] = args.operands;

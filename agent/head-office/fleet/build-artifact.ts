@@ -1,13 +1,9 @@
-import { execFile } from "node:child_process";
 import type { KeyObject } from "node:crypto";
 import { createReadStream } from "node:fs";
-import { mkdtemp, rm, stat, writeFile } from "node:fs/promises";
-import { tmpdir } from "node:os";
-import { basename, join, resolve } from "node:path";
-import { isDeepStrictEqual, promisify } from "node:util";
-import { boolYaml11Tag, CORE_SCHEMA, intYaml11Tag, loadAll, mergeTag } from "js-yaml";
+import { stat } from "node:fs/promises";
+import { basename } from "node:path";
+import { isDeepStrictEqual } from "node:util";
 import { type FlagSpec, type ParsedArguments, parseChoice, UsageError } from "../../cli/command.ts";
-import { readTextFile } from "../../cli/read-text-file.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import {
   type Artifact,
@@ -15,7 +11,6 @@ import {
   hashFile,
   KINDS,
   type Manifest,
-  OBJECTS_FILE,
   openArtifact,
   verifyFiles,
   writeArtifact,
@@ -23,9 +18,6 @@ import {
 import { ARCHITECTURES } from "../../services/fleet/artifact-policy.ts";
 import type { FleetDocument, Rule, SoftwareEntry } from "../../services/fleet/document/fleet-document.ts";
 import { signWith } from "../../services/fleet/signature.ts";
-import { isArchiveName } from "../../services/kubernetes/archives.ts";
-import { checkObjects } from "../../services/update/workload-objects.ts";
-import { accessSecrets } from "../../services/update/workload-tokens.ts";
 
 export const BUILD_FLAGS: readonly FlagSpec[] = [
   { name: "name", placeholder: "NAME", doc: "the software's name (default: from a file NAME_VERSION...)" },
@@ -33,7 +25,7 @@ export const BUILD_FLAGS: readonly FlagSpec[] = [
   {
     name: "kind",
     placeholder: KINDS.join("|"),
-    doc: "what the artifact contains (default: workload for YAML, or else packages)",
+    doc: "what the artifact contains (default: packages)",
   },
   {
     name: "compatible",
@@ -46,17 +38,18 @@ export const BUILD_FLAGS: readonly FlagSpec[] = [
   { name: "drain", doc: "move the pods off a box before installing" },
 ];
 
-/** Parses YAML as kubectl does. Integers and booleans follow YAML 1.1, so a file mode such as 0644 is octal. Dates remain strings. */
-const SCHEMA = CORE_SCHEMA.withTags(mergeTag, intYaml11Tag, boolYaml11Tag);
-const YAML = /\.ya?ml$/;
-/** Debian's `NAME_VERSION_ARCHITECTURE.deb`, or `NAME_VERSION.yaml`. */
-const FILE_NAME = /^([^_]+)_([^_]+?)(?:_([^_]+))?\.(?:deb|ya?ml)$/;
+/** Debian's `NAME_VERSION_ARCHITECTURE.deb`. */
+const FILE_NAME = /^([^_]+)_([^_]+?)(?:_([^_]+))?\.deb$/;
 
 /** Returns the manifest's fields, from `BUILD_FLAGS` and from the name of the first file. */
 export function describeBuild(
   [first = ""]: readonly string[],
   args: ParsedArguments,
 ): Omit<Manifest, "files"> {
+  if (/\.(?:ya?ml|tar|tgz|tar\.gz)$/.test(first) && !args.has("kind"))
+    throw new UsageError(
+      `${basename(first)} is no Debian package. To ship manifests and images, use trivet app deploy`,
+    );
   const [, ownName, ownVersion, architecture] = FILE_NAME.exec(basename(first)) ?? [];
   const [name, version] = [args.text("name") ?? ownName, args.text("version") ?? ownVersion];
   if (name === undefined || version === undefined)
@@ -64,7 +57,7 @@ export function describeBuild(
   return {
     name,
     version,
-    kind: parseChoice(args, "kind", KINDS) ?? (YAML.test(first) ? "workload" : "packages"),
+    kind: parseChoice(args, "kind", KINDS) ?? "packages",
     number: Number(args.text("number") ?? Math.floor(Date.now() / 1_000)),
     after: Number(args.text("after") ?? 0),
     drain: args.has("drain"),
@@ -74,75 +67,21 @@ export function describeBuild(
   };
 }
 
-/** Writes an artifact of `files` to `path`, signed unless `key` is null. A workload's YAML is converted to JSON. */
+/** Writes an artifact of `files` to `path`, signed unless `key` is null. */
 export async function buildFromFiles(
   path: string,
   files: readonly string[],
   description: Omit<Manifest, "files">,
   key: KeyObject | null,
 ): Promise<void> {
-  const scratch = await mkdtemp(join(tmpdir(), "trivet-artifact-"));
   try {
-    const packed =
-      description.kind === "workload" ? await prepareWorkload(files, join(scratch, OBJECTS_FILE)) : files;
-    const artifact = await buildArtifact(description, packed);
+    const artifact = await buildArtifact(description, files);
     await writeArtifact(path, key === null ? artifact : signed(artifact, key));
   } catch (error) {
     const { code, path: missing } = Object(error);
     throw code === "ENOENT"
       ? new UsageError(`Cannot build ${path}: ${missing}, or its directory, does not exist`)
       : error;
-  } finally {
-    await rm(scratch, { recursive: true });
-  }
-}
-
-/** Writes the Kubernetes objects from the YAML files to `objectsPath` as JSON. Returns the paths of the files to pack. */
-async function prepareWorkload(files: readonly string[], objectsPath: string): Promise<readonly string[]> {
-  const images = files.filter((path) => !YAML.test(path));
-  const stray = images.find((path) => !isArchiveName(basename(path)));
-  if (stray) throw new UsageError(`${stray} is neither YAML nor an image archive (.tar, .tar.gz or .tgz)`);
-  for (const path of images) await checkImageArchive(path);
-  const objects = files.filter((path) => YAML.test(path)).flatMap(readManifests);
-  if (objects.length === 0)
-    throw new UsageError(
-      "The workload has no objects. To remove a workload, delete its entry from the document",
-    );
-  await writeFile(objectsPath, JSON.stringify(objects));
-  return [objectsPath, ...images];
-}
-
-/** Rejects with a `UsageError` unless the file is a complete tar archive with the index of Docker's or the OCI's format. */
-async function checkImageArchive(path: string): Promise<void> {
-  const refuse = (why: string): never => {
-    throw new UsageError(
-      `${path} is not an image archive (${why}). Create it with docker save or skopeo copy`,
-    );
-  };
-  // GNU tar would take a relative path with a colon for one on another machine.
-  const { stdout } = await promisify(execFile)("tar", ["-tf", resolve(path)]).catch(({ stderr, message }) =>
-    refuse(
-      String(stderr || message)
-        .split("\n", 1)
-        .join(),
-    ),
-  );
-  if (!/^(?:\.\/)?(?:manifest|index)\.json\r?$/m.test(stdout))
-    refuse("it has no manifest.json or index.json");
-}
-
-function readManifests(path: string): readonly unknown[] {
-  const text = readTextFile(path);
-  try {
-    const documents = loadAll(text, { schema: SCHEMA }).filter((each) => each !== null && each !== undefined);
-    const objects = checkObjects(
-      documents.flatMap((each) => (Object(each).kind === "List" ? Object(each).items : [each])),
-    );
-    // This throws for a role that the sites would refuse.
-    accessSecrets(objects);
-    return objects;
-  } catch (error) {
-    throw new UsageError(`${path} is invalid: ${messageOf(error)}`);
   }
 }
 

@@ -251,7 +251,7 @@ class BrokerChecks {
     const reads = SITE_READS.map((each) => own[each]);
     // A message on a topic of the whole fleet would reach every site, so only the subscription is tried there.
     const isShared = (topic: string): boolean =>
-      [own.fleet, own.poll, own.revoked].some((each) => each === topic);
+      [own.fleet, own.poll, own.revoked, own.catalog].some((each) => each === topic);
     const problems: string[] = [];
     for (const topic of reads)
       if (!(await (isShared(topic) ? site.subscribe(topic) : site.hears(office, topic))))

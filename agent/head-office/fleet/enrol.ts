@@ -3,6 +3,7 @@ import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
 import { type ParsedArguments, printResult, refuseFlags, UsageError } from "../../cli/command.ts";
 import { newClusterKey } from "../../cli/commands/key.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { type Order, signOrder, type Theft } from "../../services/fleet/order.ts";
@@ -16,6 +17,7 @@ import {
   OFFICE_USERS,
   passwordPath,
   readPassword,
+  SEALING_KEY,
   SECRET_MODE,
   SECRETS,
   sitePaths,
@@ -184,6 +186,7 @@ function issue(
     grantKey: fleet.grantKey,
     successions: fleet.successions?.grant,
     identity,
+    sealingKeys: readTextFile(SEALING_KEY),
     order: signed,
   });
   if (Buffer.byteLength(text) > ENROLMENT_BYTES_MAX)

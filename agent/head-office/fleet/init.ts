@@ -25,11 +25,13 @@ import {
   OWN_GRANT,
   OWN_KEY,
   passwordPath,
+  SEALING_KEY,
   SECRET_MODE,
   SECRETS,
 } from "./directory/secrets.ts";
 import { SERVER, writeServer } from "./directory/server.ts";
 import { issueGrant } from "./grants.ts";
+import { parseRegistry, REGISTRY_LOGIN_FILE } from "./registry.ts";
 
 /** The flags for an operator who already has servers. */
 const OWN_SERVER_FLAGS: readonly FlagSpec[] = [
@@ -40,9 +42,14 @@ const OWN_SERVER_FLAGS: readonly FlagSpec[] = [
     doc: "the CA that signs that broker's certificate (PEM; default: the public CAs)",
   },
   {
+    name: "registry",
+    placeholder: "URL",
+    doc: "with --broker: an OCI registry for the apps; put the sites' read-only USER:PASSWORD@ before the host",
+  },
+  {
     name: "updates",
     placeholder: "URL",
-    doc: "with --broker: the directory on your web server from which the sites download software",
+    doc: "with --broker: the directory on your web server from which the sites download packages",
   },
 ];
 
@@ -50,7 +57,7 @@ export const INIT_FLAGS: readonly FlagSpec[] = [
   {
     name: "host",
     placeholder: "HOST",
-    doc: "the DNS name or IP address of the machine that will run the broker and the web server",
+    doc: "the DNS name or IP address of the machine that will run the broker and the registry",
   },
   ...OWN_SERVER_FLAGS,
 ];
@@ -58,7 +65,7 @@ export const INIT_FLAGS: readonly FlagSpec[] = [
 /** The person who creates the fleet is an admin of all sites for this long. */
 const FIRST_GRANT_MS = 365 * UNIT_MS.d;
 
-type Servers = Pick<Fleet, "broker" | "authorities" | "updates">;
+type Servers = Pick<Fleet, "broker" | "authorities" | "registry" | "updates">;
 
 /** Makes the working directory the directory of a new fleet. If it throws, it leaves nothing behind. */
 export async function init(args: ParsedArguments): Promise<void> {
@@ -86,8 +93,14 @@ export async function init(args: ParsedArguments): Promise<void> {
     for (const directory of directories) await makePrivateDirectory(directory);
     const operators = [publicPem(await writeSigningKey(FLEET_KEY.defaultPath))];
     await writeSigningKey(artifactKeyFlag().defaultPath);
+    await writeSigningKey(SEALING_KEY);
+    await rm(`${SEALING_KEY}.pem`);
+    const login = args.has("registry") && parseRegistry(args.text("registry") ?? "").login;
+    if (login) await replaceFileAt(REGISTRY_LOGIN_FILE, `${login}\n`, SECRET_MODE);
     const collector = formatKeyLine(await writeSigningKey(COLLECTOR_KEY.defaultPath));
-    const servers = hasServer ? await writeServer(name, where, await makeLogins()) : where;
+    const servers = hasServer
+      ? { ...(await writeServer(name, where, await makeLogins())), updates: null }
+      : where;
     if (created.includes(DOCUMENT_FILE)) await replaceFileAt(DOCUMENT_FILE, firstDocument(name, collector));
     await writeEditorSchema();
     const keys = {
@@ -122,7 +135,8 @@ function parseServerFlags(args: ParsedArguments): string | Servers {
       throw new UsageError("Pass the name of your server with --host, or an existing broker with --broker");
     if (updates !== null && !isWebUrl(updates))
       throw new UsageError("--updates must be an http:// or https:// URL");
-    return { broker: parseSiteBroker(broker, args), authorities: readBrokerCa(args), updates };
+    const registry = args.has("registry") ? parseRegistry(args.text("registry") ?? "").registry : null;
+    return { broker: parseSiteBroker(broker, args), authorities: readBrokerCa(args), registry, updates };
   }
   const conflict = OWN_SERVER_FLAGS.find(({ name }) => args.has(name));
   if (conflict)
@@ -158,7 +172,7 @@ send: { topics: ["$rows/#"], to: ${collectorKey} }
 }
 
 function describeFleet(name: string, host: string | null): string {
-  const server = host === null ? [] : [`  ${SERVER}/      the broker and the web server for ${host}`];
+  const server = host === null ? [] : [`  ${SERVER}/      the broker and the registry for ${host}`];
   const start =
     host === null
       ? []

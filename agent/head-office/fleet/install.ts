@@ -1,6 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { existsSync } from "node:fs";
-import { chmod, copyFile, rename, rm } from "node:fs/promises";
+import { copyFile, rename, rm } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
 import {
@@ -20,13 +20,13 @@ import {
   signDocument,
 } from "../../services/fleet/document/fleet-document.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
-import { parseSitesFlag, withBroker } from "./broker/with-broker.ts";
+import { findOfficeLogin, parseSitesFlag, withBroker } from "./broker/with-broker.ts";
 import { buildFromFiles, describeBuild, type Listed, listArtifact, withSoftware } from "./build-artifact.ts";
 import { DOCUMENT_FILE, editDocument, parseDocument, recordVersion } from "./directory/document-file.ts";
 import { exclusively, type Fleet, knownFleet, readFleet } from "./directory/fleet-file.ts";
 import { artifactKeyFlag } from "./directory/secrets.ts";
-import { assertServerPresent, SERVER, UPDATES } from "./directory/server.ts";
 import { assertKnown, parseShares, withSuccessions, writeRollout } from "./publish.ts";
+import { ARTIFACTS, Repository, tagOf } from "./registry.ts";
 import { assertFinished, bytesOf, lastStepOf } from "./rollout/rollout.ts";
 import { log, parseRunFlags, rollOut } from "./rollout/rollout-run.ts";
 import { nextVersion, readSigners } from "./signers.ts";
@@ -37,12 +37,12 @@ export const DESTINATION_FLAGS: readonly FlagSpec[] = [
   {
     name: "at",
     placeholder: "URL",
-    doc: "where sites download the artifact: the URL of its directory, or one that ends in .tvt (default: `updates` in fleet.json)",
+    doc: "where sites download the artifact: the URL of its directory, or one that ends in .tvt (default: the fleet's server, or `updates` in fleet.json)",
   },
   {
     name: "to",
     placeholder: "DIR",
-    doc: `put the artifact into this directory, which your web server serves (default without --at: ${UPDATES})`,
+    doc: "put the artifact into this directory, which your web server serves",
   },
 ];
 
@@ -59,8 +59,8 @@ const RESUMED_FLAGS = ["soak", "stop-at", "deadline", "skip"];
 
 /** Where an artifact is published. */
 interface Destination {
-  /** The URL of the artifact, or of its directory. */
-  readonly url: string;
+  /** The URL of the artifact or of its directory, or else the repository that gets it. */
+  readonly url: string | Repository;
   /** The directory that the web server serves. Null if the operator uploads the artifact. */
   readonly directory: string | null;
 }
@@ -70,14 +70,17 @@ export async function add(args: ParsedArguments): Promise<void> {
   const path = args.text("document") ?? DOCUMENT_FILE;
   const { url, directory } = parseDestination(args, readFleet());
   const listed = await listAt(args.operand, url, args);
-  if (directory !== null) await serve(args.operand, listed, directory);
+  await upload(args.operand, listed, { url, directory });
   await editDocument(path, (document) => withSoftware(document, listed));
   const { manifest, entry } = listed;
-  const upload = directory === null ? ` Upload the artifact to ${withoutLogin(entry.from)}.` : "";
+  const advice =
+    directory === null && typeof url === "string"
+      ? ` Upload the artifact to ${withoutLogin(entry.from)}.`
+      : "";
   printResult(
     args,
     entry,
-    `Added ${manifest.name} ${manifest.version} to ${path}.${upload} To roll it out, run trivet rollout create.`,
+    `Added ${manifest.name} ${manifest.version} to ${path}.${advice} To roll it out, run trivet rollout create.`,
   );
 }
 
@@ -107,7 +110,7 @@ export async function rollOutArtifact(args: ParsedArguments, source: ArtifactSou
   const fleet = knownFleet();
   const { key } = readSigners(args, fleet, { fleet: fleet.fleet, version: 1 });
   parseSitesFlag(args, "pilots", fleet);
-  parseRunFlags(args, fleet);
+  parseRunFlags(args, parseSitesFlag(args, "skip", fleet));
   const { url, directory } = parseDestination(args, fleet);
 
   const isBuilt = typeof source.artifact === "string";
@@ -121,7 +124,7 @@ export async function rollOutArtifact(args: ParsedArguments, source: ArtifactSou
     const settings = window !== undefined && { settings: { ...before.settings, "update-window": window } };
     const after = { ...withSoftware(before, listed), ...settings };
     const written = await writeRollout(file, { before, after, shares }, broker, args);
-    if (directory !== null) await serve(path, listed, directory);
+    await upload(path, listed, { url, directory });
     return { before, ...written };
   };
   const { before, rollout, summary } = await exclusively(() => withBroker(args, prepare))(args).catch(
@@ -132,11 +135,11 @@ export async function rollOutArtifact(args: ParsedArguments, source: ArtifactSou
     },
   );
   const flags = RESUMED_FLAGS.flatMap((name) => args.list(name).map((value) => ` --${name} ${value}`));
-  log(
-    directory === UPDATES
-      ? `${basename(path)} is in ${UPDATES}. If the server is another machine, copy ${SERVER}/ there now.`
-      : `The sites will download ${path} from ${withoutLogin(listed.entry.from)}. They wait until it is there.`,
-  );
+  if (typeof url === "string")
+    log(
+      `The sites will download ${path} from ${withoutLogin(listed.entry.from)}. They wait until it is there.`,
+    );
+  else if (!isBuilt) await rm(path);
   log(
     `${summary}\nIf this command is interrupted, continue with: trivet rollout run ${file}${flags.join("")}`,
   );
@@ -161,13 +164,20 @@ export async function build(
 
 /** Reads `--at` and `--to`. Throws a `UsageError`. */
 function parseDestination(args: ParsedArguments, fleet: Fleet | null): Destination {
+  if (fleet?.hasServer && !args.has("at")) {
+    if (args.has("to")) throw new UsageError("Pass the URL of the directory in --to with --at");
+    return { url: new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), args), directory: null };
+  }
   const url = args.text("at") ?? fleet?.updates ?? null;
   if (url === null) throw new UsageError("Pass the URL from which the sites download software with --at");
   if (!isWebUrl(url)) throw new UsageError("--at must be an http:// or https:// URL");
-  if (args.has("at") || !fleet?.hasServer) return { url, directory: args.text("to") ?? null };
-  if (args.has("to")) throw new UsageError("Pass the URL of the directory in --to with --at");
-  assertServerPresent(fleet);
-  return { url, directory: UPDATES };
+  return { url, directory: args.text("to") ?? null };
+}
+
+async function upload(path: string, listed: Listed, { url, directory }: Destination): Promise<void> {
+  const { entry, manifest } = listed;
+  if (typeof url !== "string") await url.push(tagOf({ ...entry, ...manifest }), [{ ...entry, source: path }]);
+  else if (directory !== null) await serve(path, listed, directory);
 }
 
 /** Copies an artifact into the web server's directory. Throws a `UsageError` rather than replace a file that sites may still need. */
@@ -180,8 +190,6 @@ async function serve(path: string, { entry }: Listed, directory: string): Promis
     await rename(`${served}.new`, served);
   } else if ((await hashFile(served)) !== entry.sha256)
     throw new UsageError(`${served} is another artifact with the same name. Rename ${path}`);
-  // Our web server runs as another user, so the mode must not depend on the operator's umask.
-  if (directory === UPDATES) await chmod(served, 0o644);
 }
 
 /** Returns the URL without its password and query, which may be secret. */
@@ -190,14 +198,16 @@ function withoutLogin(url: string): string {
   return origin + pathname;
 }
 
-async function listAt(path: string, url: string, args: ParsedArguments): Promise<Listed> {
-  const from = new URL(url).pathname.endsWith(".tvt")
-    ? url
-    : `${url.replace(/\/$/, "")}/${encodeURIComponent(basename(path))}`;
-  const { manifest, entry } = await listArtifact(path, from);
+async function listAt(path: string, url: Destination["url"], args: ParsedArguments): Promise<Listed> {
+  const { manifest, entry } = await listArtifact(path, "");
+  const inDirectory = (base: string) =>
+    new URL(base).pathname.endsWith(".tvt")
+      ? base
+      : `${base.replace(/\/$/, "")}/${encodeURIComponent(basename(path))}`;
+  const from = typeof url === "string" ? inDirectory(url) : url.urlOf(entry);
   return {
     manifest,
-    entry: { ...entry, ...(args.has("attempt") && { attempt: Number(args.text("attempt")) }) },
+    entry: { ...entry, from, ...(args.has("attempt") && { attempt: Number(args.text("attempt")) }) },
   };
 }
 

@@ -104,13 +104,19 @@ export async function seal(args: ParsedArguments): Promise<void> {
   const { fleet, sites } = knownFleet();
   const key = sites[site]?.key;
   if (key === undefined) throw new UsageError(`fleet.json has no site ${JSON.stringify(site)}`);
+  const text = await readSecret(`trivet fleet seal ${site}`);
+  const value = sealValue(text, { fleet, site, identity: parseTrustedKey(key, "fleet.json") });
+  printResult(args, value, `{ sealed: ${value.sealed} }`);
+}
+
+/** Reads a text from stdin, without its last line break. Rejects with a `UsageError`. */
+export async function readSecret(command: string): Promise<string> {
   const bytes = await buffer(process.stdin);
   if (!isUtf8(bytes))
     throw new UsageError("The input is not valid UTF-8. Convert it, or encode it with base64");
   const text = new TextDecoder().decode(bytes).replace(/\r?\n$/, "");
-  if (text === "") throw new UsageError(`No secret on standard input. Run trivet fleet seal ${site} <FILE`);
-  const value = sealValue(text, { fleet, site, identity: parseTrustedKey(key, "fleet.json") });
-  printResult(args, value, `{ sealed: ${value.sealed} }`);
+  if (text === "") throw new UsageError(`No secret on standard input. Run ${command} <FILE`);
+  return text;
 }
 
 /** Signs a rollout's steps and writes them to `PATH.rollout`, so that `trivet rollout run` can publish them without the key. */
@@ -161,7 +167,7 @@ export async function writeRollout(
     .filter((name) => name !== PATCHES)
     .map(
       (name) =>
-        `This is the fleet's first release of ${name}, so an undo has none to return to. It would delete a workload, and leave a package installed.`,
+        `This is the fleet's first release of ${name}, so an undo has none to return to. It would leave the package installed.`,
     );
   const steps = rollout.steps.map(({ label }) => label).join("; ");
   return { rollout, summary: [...warnings, `Wrote ${file} with these signed steps: ${steps}.`].join("\n") };

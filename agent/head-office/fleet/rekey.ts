@@ -1,12 +1,14 @@
+import { createHash } from "node:crypto";
 import { createReadStream, existsSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
-import { basename, join } from "node:path";
+import { basename } from "node:path";
+import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
 import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
 import { writeSigningKey } from "../../cli/commands/key.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { hashFile, openArtifact } from "../../services/fleet/artifact.ts";
+import { openArtifact } from "../../services/fleet/artifact.ts";
 import {
   type FleetDocument,
   type SoftwareEntry,
@@ -22,18 +24,23 @@ import {
   type Trust,
   type Vouched,
 } from "../../services/fleet/succession.ts";
+import { handOverCatalog, rekeySealing } from "../apps/keys.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
-import { publicPem, withBroker } from "./broker/with-broker.ts";
+import { findOfficeLogin, publicPem, withBroker } from "./broker/with-broker.ts";
 import { recordAtDesk } from "./directory/desk-log.ts";
 import { DOCUMENT_FILE, editDocument } from "./directory/document-file.ts";
 import { FLEET_FILE, type Fleet, knownFleet, writeFleet } from "./directory/fleet-file.ts";
 import { artifactKeyFlag, GRANT_KEY, sitePaths } from "./directory/secrets.ts";
-import { assertServerPresent, replaceAuthority, SERVER, UPDATES } from "./directory/server.ts";
+import { assertServerPresent, replaceAuthority, SERVER } from "./directory/server.ts";
 import { listValidGrants } from "./grants.ts";
 import { publishFirst, updateDocumentFile } from "./install.ts";
 import { withSuccessions } from "./publish.ts";
+import { ARTIFACTS, Repository } from "./registry.ts";
 import { assertFinished } from "./rollout/rollout.ts";
 import { nextVersion, readSigners } from "./signers.ts";
+
+/** An artifact's manifest and signatures lie within this many bytes of its start. */
+const HEAD_BYTES = 256 * 1024;
 
 /** The keys that a succession replaces. `findKept` resolves with what must stay valid, and checks that it is valid now. */
 const SIGNING_KEYS = {
@@ -51,10 +58,11 @@ const SIGNING_KEYS = {
 export async function rekeyFleet(args: ParsedArguments): Promise<void> {
   const which = args.operand;
   if (which === "ca") return rekeyServer(args);
+  if (which === "sealing") return rekeySealing(args);
   if (which === "grant" || which === "artifact")
     return withBroker(args, (broker) => succeed(which, broker, args));
   throw new UsageError(
-    `Cannot replace ${JSON.stringify(which)}: choose grant, artifact or ca. For the fleet key, use trivet fleet publish --new-key`,
+    `Cannot replace ${JSON.stringify(which)}: choose grant, artifact, sealing or ca. For the fleet key, use trivet fleet publish --new-key`,
   );
 }
 
@@ -88,7 +96,7 @@ async function succeed(
   const isRecorded = followSuccessions([old], earlier).keys.some((each) => idOfKey(each) === idOfKey(key));
   if (!isRecorded && idOfKey(trusted) !== idOfKey(old))
     throw new UsageError(`${path} is not the fleet's current ${which} key`);
-  const kept = await findKept(broker, followSuccessions([old], earlier));
+  const kept = await findKept(broker, followSuccessions([old], earlier), args);
   const chain = isRecorded
     ? earlier
     : [
@@ -106,11 +114,12 @@ async function succeed(
   await recordAtDesk("key replaced", { key: which, from: idOfKey(old), to: idOfKey(key) });
   await writeFleet({ ...fleet, successions, ...(which === "grant" && { grantKey: publicPem(key) }) });
   await broker.publish("", document);
+  const apps = which === "artifact" ? await handOverCatalog(args, { ...fleet, successions }, old, key) : [];
   await updateDocumentFile(before, { ...before, version });
   await replaceFileAt(`${path}.pem`, publicPem(key));
   await rename(nextPath, path);
   await rm(`${nextPath}.pem`, { force: true });
-  const names = kept.map(({ name }) => name);
+  const names = [...kept.map(({ name }) => name), ...apps];
   printResult(args, { keyId: idOfKey(key), version, kept: names }, [
     `Replaced ${path}, and published that. Back it up, and pass it and ${FLEET_FILE} on to any other desk.`,
     `Of what the old key has signed, the sites will accept only: ${names.join(", ") || "nothing"}.`,
@@ -131,17 +140,13 @@ function listOrders({ sites }: Fleet): readonly Vouched[] {
 async function readPublishedManifests(
   broker: FleetBroker,
   { keys, kept }: Trust,
+  args: ParsedArguments,
 ): Promise<readonly Vouched[]> {
   const documents = [...(await broker.documents(["", ...broker.sites])).values()];
   const entries = new Map(documents.flatMap(listSoftware).map((entry) => [entry.sha256, entry]));
   const manifests: Vouched[] = [];
   for (const entry of entries.values()) {
-    const file = createReadStream(await findArtifact(entry));
-    const {
-      manifest,
-      manifestBytes: signed,
-      signatures,
-    } = await openArtifact(file).finally(() => file.destroy());
+    const { manifest, manifestBytes: signed, signatures } = await readArtifact(entry, broker.fleet, args);
     const name = `${manifest.name} ${manifest.version}`;
     // The fleet key alone must not be enough to get software signed.
     if (!isKept(signed, kept) && findSigners("artifact", signed, signatures, keys).length === 0)
@@ -153,16 +158,30 @@ async function readPublishedManifests(
   return manifests;
 }
 
-function listSoftware({ software, rules = [] }: FleetDocument): readonly SoftwareEntry[] {
+export function listSoftware({ software, rules = [] }: FleetDocument): readonly SoftwareEntry[] {
   return [software, ...rules.map(({ set }) => set.software)].flatMap((each = {}) =>
     Object.values(each).flatMap((entry) => entry ?? []),
   );
 }
 
-async function findArtifact({ from, sha256 }: SoftwareEntry): Promise<string> {
+/** Reads the head of an artifact, from the fleet's registry or from this directory, and checks the hash of the whole file. */
+async function readArtifact({ from, sha256 }: SoftwareEntry, fleet: Fleet, args: ParsedArguments) {
   const name = basename(decodeURIComponent(new URL(from).pathname));
-  for (const path of [join(UPDATES, name), name])
-    if (existsSync(path) && (await hashFile(path)) === sha256) return path;
+  const repository = fleet.hasServer
+    ? new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), args)
+    : null;
+  const file =
+    repository?.urlOf({ sha256 }) === from
+      ? await repository.open({ sha256 })
+      : existsSync(name) && createReadStream(name);
+  const [hash, head]: [ReturnType<typeof createHash>, Buffer[]] = [createHash("sha256"), []];
+  let bytes = 0;
+  for await (const chunk of file || []) {
+    if (bytes < HEAD_BYTES) head.push(chunk);
+    bytes += chunk.length;
+    hash.update(chunk);
+  }
+  if (hash.digest("hex") === sha256) return openArtifact(Readable.from(head));
   throw new UsageError(
     `The sites use ${name}, which the new key must vouch for. Copy that file into this directory. Nothing was changed`,
   );

@@ -152,7 +152,7 @@ const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "SITE DOC", "BOXES", "AGE
 /** Returns one cell per entry of `COLUMNS`. The last-seen time comes from the site's own clock. */
 function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
   const lastSeen = report && (hasAnswered ? "now" : formatTime(report.at));
-  const { seen, nodes, agent, software = {} } = report ?? {};
+  const { seen, nodes, agent, software = {}, apps = {} } = report ?? {};
   const cells = [
     site,
     health,
@@ -161,7 +161,9 @@ function formatCells({ site, health, state, hasAnswered, report }: SiteStatus): 
     formatVersion(seen?.site ?? "-"),
     nodes,
     agent,
-    describeSoftware(software) || "-",
+    [...Object.entries(apps).map((app) => app.join(" ")), describeSoftware(software)]
+      .filter(Boolean)
+      .join(", ") || "-",
     lastSeen,
   ];
   return cells.map((cell) => String(cell ?? "-"));

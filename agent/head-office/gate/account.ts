@@ -9,6 +9,8 @@ const TRAFFIC = { burst: 8 * MIB, intervalMs: 1_000 / (4 * MIB) };
 const LEVELS_MAX = 150_000;
 /** One person gets at most two thirds of the frames that a site reads. */
 const FRAMES = { burst: 300, intervalMs: 17 };
+/** This equals `APPS_MAX`. The gate must stay small, so it does not import that. */
+const APP_REPORTS_MAX = 100;
 const UNREAD_BYTES_MAX = 32 * MIB;
 
 /** What all connections of one site, one person or one user of head office may take from the broker. */
@@ -19,6 +21,8 @@ export class Account {
   readonly frames: RateLimiter;
   /** The number of topic levels that each connection has subscribed to. */
   readonly #levels = new Map<Socket, number>();
+  /** The topics on which a site has retained a report about an app. */
+  readonly #reports = new Set<string>();
 
   constructor(clock: Clock) {
     this.traffic = new TokenBucket(clock, TRAFFIC);
@@ -33,6 +37,12 @@ export class Account {
   add(client: Socket): void {
     this.#levels.set(client, 0);
     client.once("close", () => this.#levels.delete(client));
+  }
+
+  /** Counts the topic of an app's report. Returns false if the account has too many. */
+  mayReport(topic: string): boolean {
+    if (this.#reports.size < APP_REPORTS_MAX) this.#reports.add(topic);
+    return this.#reports.has(topic);
   }
 
   /** Counts a subscription. Returns false if the account has too many. */

@@ -88,7 +88,7 @@ export class Gate {
   /** Resolves with null if it has written a refusal to the client. */
   async #logIn(client: Socket, packet: IConnectPacket): Promise<Relay | null> {
     const { clock, brokerPath } = this.#options;
-    const { account: name, expiresMs } = parseUser(packet.username ?? "");
+    const { account: name, expiresMs, app } = parseUser(packet.username ?? "");
     const refusal =
       packet.protocolVersion !== 4
         ? UNSUPPORTED_VERSION
@@ -98,7 +98,7 @@ export class Gate {
     if (refusal !== null)
       client.write(generate({ cmd: "connack", returnCode: refusal, sessionPresent: false }));
     else if (!client.destroyed) {
-      const relay = new Relay(clock, client, connect(brokerPath), expiresMs);
+      const relay = new Relay(clock, client, connect(brokerPath), { expiresMs, app });
       if (await relay.logIn(packet, () => this.#accountOf(name))) return relay;
     }
     return null;

@@ -1,15 +1,19 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { existsSync, readFileSync, renameSync } from "node:fs";
+import { existsSync, readFileSync, renameSync, rmSync } from "node:fs";
+import { createServer as createHttpServer } from "node:http";
 import { createServer } from "node:net";
+import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { createSecureContext } from "node:tls";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { Gate } from "./gate.ts";
+import { RegistryRights } from "./rights.ts";
 
 /**
- * `server/broker.mjs`, the fleet's broker: it runs Mosquitto behind a `Gate`, with the files in the working directory. It must work with
+ * `server/broker.mjs`, the fleet's broker: it runs Mosquitto behind a `Gate`, with the files in the working directory. It also checks the
+ * registry's logins for nginx. It must work with
  * the Node of Debian 12 and Ubuntu 24.04, which is version 18.
  */
 
@@ -62,6 +66,17 @@ process.once("exit", () => mosquitto?.kill());
 mosquitto = (await startMosquitto()) ?? (await startWithoutDatabase());
 if (mosquitto === null) process.exit(1);
 mosquitto.once("close", (code) => process.exit(code ?? 1));
+
+let rights = new RegistryRights();
+process.on("SIGHUP", () => {
+  rights = new RegistryRights();
+});
+const loginsPath = join(process.env["RUNTIME_DIRECTORY"] ?? ".", "logins.sock");
+rmSync(loginsPath, { force: true });
+const logins = createHttpServer((request, response) =>
+  response.writeHead(rights.judge(request, clock.wallMs())).end(),
+);
+await once(logins.listen({ path: loginsPath, readableAll: true, writableAll: true }), "listening");
 
 const gate = new Gate({ clock, logger, tls, brokerPath: SOCKET });
 const server = createServer({ noDelay: true, keepAlive: true }, (socket) => void gate.serve(socket));

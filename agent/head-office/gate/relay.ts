@@ -6,11 +6,19 @@ import { Scope } from "../../platform/async/scope.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import { TokenBucket } from "../../platform/limits/token-bucket.ts";
 import type { Account } from "./account.ts";
+import { isTeamTopic } from "./rights.ts";
 
 /** This equals `max_packet_size` in mosquitto.conf. */
 export const PACKET_BYTES_MAX = 256 * 1024;
 /** Only these topics of a fleet need retained messages. A person or the collector may publish on none of them. */
-const RETAINED = /\/(?:desired|revoked|status|online|echo\/doctor)$/;
+const RETAINED =
+  /^trivet\/1\/fleet\/[^/]+\/(?:desired|revoked|apps|app\/[^/]+|echo\/doctor|site\/[^/]+\/(?:desired|status|online|sealing-keys))$/;
+/** A site chooses the last level of these topics, so its account counts them. */
+const APP_REPORT = {
+  topic: /^trivet\/1\/fleet\/[^/]+\/site\/[^/]+\/app\/[^/]{1,40}$/,
+  bytesMax: 32 * 1024,
+  costFactor: 100,
+};
 /** What a packet costs beside its size, in bytes of `Account.traffic`. */
 const PACKET_COST = 500;
 /** Head office reads these topics of all logins, perhaps over a slow link. So a message on them costs this many times as much. */
@@ -30,6 +38,13 @@ const FRAMES = { burst: 500, intervalMs: 11, unreadBytesMax: 1024 * 1024 };
 const LINGER_MS = 5_000;
 const [CONNACK, RETAINED_PUBLISH, SUBACK] = [0x20, 0x31, 0x90];
 
+interface User {
+  /** The connection ends with its first packet after this Unix time. */
+  readonly expiresMs: number;
+  /** Null unless the user is a team. */
+  readonly app: string | null;
+}
+
 /**
  * Passes one client's packets to Mosquitto and back, within the limits of the client's `Account`. It writes each of the client's packets
  * anew, so that Mosquitto cannot understand one differently. It always reads what Mosquitto sends, so that no queue grows there.
@@ -38,7 +53,7 @@ export class Relay {
   readonly #clock: Clock;
   readonly #client: Socket;
   readonly #broker: Socket;
-  readonly #expiresMs: number;
+  readonly #user: User;
   readonly #frames: TokenBucket;
   readonly #filters = new Set<string>();
   /** Emits each packet of the broker under its first byte. */
@@ -49,13 +64,12 @@ export class Relay {
   /** Null until the broker has accepted the login. */
   #account: Account | null = null;
 
-  /** The connection ends with its first packet after the Unix time `expiresMs`. */
-  constructor(clock: Clock, client: Socket, broker: Socket, expiresMs: number) {
+  constructor(clock: Clock, client: Socket, broker: Socket, user: User) {
     this.#clock = clock;
     this.#scope = new Scope(clock, () => client.destroy());
     this.#client = client;
     this.#broker = broker;
-    this.#expiresMs = expiresMs;
+    this.#user = user;
     this.#frames = new TokenBucket(clock, FRAMES);
     const reader = new PacketReader(PACKET_BYTES_MAX);
     broker.on("data", (chunk: Buffer) => {
@@ -78,7 +92,10 @@ export class Relay {
   /** Resolves with true if the broker accepts the login. `accountOf` is called only then. Rejects if the broker closes the connection. */
   async logIn({ will, ...connect }: IConnectPacket, accountOf: () => Account): Promise<boolean> {
     // A stored session would outlast the connection, and so escape its limits.
-    const kept = will && { will: { ...will, retain: will.retain === true && RETAINED.test(will.topic) } };
+    const kept = will &&
+      this.#user.app === null && {
+        will: { ...will, retain: will.retain === true && RETAINED.test(will.topic) },
+      };
     const [, , , code] = await this.#request({ ...connect, ...kept, clean: true }, CONNACK);
     if (code !== 0 || this.#client.destroyed) return false;
     this.#account = accountOf();
@@ -91,7 +108,10 @@ export class Relay {
     const [account, { signal }] = [this.#account, this.#scope];
     if (account === null || this.#isExpired) throw new Error("the login has expired");
     const topic = packet.cmd === "publish" ? packet.topic : "";
-    const factor = COST_FACTORS.get(topic.split("/").at(-1) ?? "") ?? 1;
+    const isAppReport = APP_REPORT.topic.test(topic);
+    const factor = isAppReport
+      ? APP_REPORT.costFactor
+      : (COST_FACTORS.get(topic.split("/").at(-1) ?? "") ?? 1);
     const frames = topic.endsWith("/tunnel-in") ? account.frames.bucketOf(topic) : null;
     // The packet waits before it is sent, or a client could escape its debt by connecting again.
     const waitMs = Math.max(account.traffic.waitMs(), frames?.waitMs() ?? 0);
@@ -100,14 +120,18 @@ export class Relay {
     frames?.take(1);
     if (packet.cmd === "subscribe") return this.#subscribe(packet, account);
     if (packet.cmd === "publish" && packet.qos === 2) throw new Error("QoS 2 is not supported");
-    const allowed =
-      packet.cmd === "publish" ? { ...packet, retain: packet.retain && RETAINED.test(packet.topic) } : packet;
+    if (packet.cmd === "publish") this.#assertOwn("publish", [topic]);
+    const mayRetain = isAppReport
+      ? (packet.length ?? 0) <= APP_REPORT.bytesMax && account.mayReport(topic)
+      : RETAINED.test(topic);
+    const allowed = packet.cmd === "publish" ? { ...packet, retain: packet.retain && mayRetain } : packet;
     if (!this.#broker.write(generate(allowed))) await once(this.#broker, "drain", { signal });
   }
 
   /** A few bytes can ask for megabytes of retained messages, so only one subscription is under way at a time. */
   async #subscribe(packet: ISubscribePacket, account: Account): Promise<void> {
     const filters = packet.subscriptions.map(({ topic }) => topic);
+    this.#assertOwn("subscribe", filters);
     const wildcards = filters.filter((filter) => /[+#]/.test(filter));
     // `$share/GROUP/` would let one connection subscribe to the same topic any number of times.
     if (
@@ -130,6 +154,12 @@ export class Relay {
     await this.#request({ ...packet, subscriptions: filters.map((topic) => ({ topic, qos: 0 })) }, SUBACK);
   }
 
+  #assertOwn(action: "publish" | "subscribe", topics: readonly string[]): void {
+    const { app } = this.#user;
+    if (app !== null && !topics.every((topic) => isTeamTopic(app, action, topic)))
+      throw new Error("a team may use only the topics of its own app");
+  }
+
   async #request(packet: Packet, responseType: number): Promise<Buffer> {
     this.#broker.write(generate(packet));
     const [response] = await once(this.#received, `${responseType}`, { signal: this.#scope.signal });
@@ -148,6 +178,6 @@ export class Relay {
   }
 
   get #isExpired(): boolean {
-    return this.#clock.wallMs() >= this.#expiresMs;
+    return this.#clock.wallMs() >= this.#user.expiresMs;
   }
 }

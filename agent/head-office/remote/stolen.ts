@@ -45,6 +45,7 @@ export async function stolen(args: ParsedArguments): Promise<void> {
       ? `- The site also revokes all admin tokens. Then run trivet --site ${site} token list. Revoke any token that you do not know.`
       : `- The site also revokes all admin tokens, and any others that were made since ${since}. Create the real ones again.`,
     "- Once it has reconnected, prepare its spare cards again.",
+    "- If an app has secrets, run trivet fleet rekey sealing. It lists those that the thief can read.",
     ...(sealed === null
       ? [
           "- The thief can read every value that is sealed for this site. The broker is unreachable, so look for `sealed` in your documents.",

@@ -1,8 +1,6 @@
 import { randomBytes } from "node:crypto";
 import type { Socket } from "node:net";
 import { type ParsedArguments, printNote } from "../../cli/command.ts";
-import { lockDirectory } from "../../core/membership/data/instance-lock.ts";
-import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -19,6 +17,7 @@ import {
 } from "../../services/fleet/tunnel/protocol.ts";
 import { ReliableStream, type Segment, SILENCE_MS } from "../../services/fleet/tunnel/reliable-stream.ts";
 import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
+import { withFreeUser } from "../fleet/broker/take-user.ts";
 import { withBroker, withBrokerLogin } from "../fleet/broker/with-broker.ts";
 import { FLEET_FILE, knownFleet } from "../fleet/directory/fleet-file.ts";
 import { SECRETS } from "../fleet/directory/secrets.ts";
@@ -26,7 +25,6 @@ import { type Person, readPerson, warnOfExpiry } from "../fleet/grants.ts";
 import { usersOf } from "../gate/user-name.ts";
 
 const TUNNEL_ID_BYTES = 8;
-const [USER_WAIT_MS, USER_RETRY_MS] = [60_000, 200];
 
 /** Connects to the broker as the person at this desk, and closes all tunnels when `act` has settled. */
 export async function withTunnels<T>(
@@ -41,35 +39,12 @@ export async function withTunnels<T>(
   };
   const { password, grant } = person;
   if (password === null) return withBroker(args, run);
-  const { user, lock } = await takeUser(usersOf(grant));
-  return withBrokerLogin(() => ({ user, password }), args, run)
-    .catch((cause: unknown) => {
-      if (!isTrivetError(cause, "broker-unreachable") || !/not authorized/i.test(cause.message)) throw cause;
-      const advice = `The grant of ${grant.name} has expired, has been revoked or replaced, or is not on the server yet.`;
-      throw new TrivetError("grant-refused", `${cause.message}\n${advice}`, { cause });
-    })
-    .finally(() => lock.release());
-}
-
-/** Resolves with one of the person's broker users that no other command in this directory is using. */
-function takeUser(users: readonly string[]) {
-  const endMs = clock.nowMs() + USER_WAIT_MS;
-  return retry({ clock }, USER_RETRY_MS, async () => {
-    for (const [nth, user] of users.entries()) {
-      try {
-        return {
-          user,
-          lock: await lockDirectory(SECRETS, { program: "command", flag: "cd" }, `.login-${nth}.lock`),
-        };
-      } catch (error) {
-        if (!isTrivetError(error, "data-locked")) throw error;
-      }
-    }
-    if (clock.nowMs() < endMs) return AGAIN;
-    throw new TrivetError(
-      "command-failed",
-      `${users.length} other commands are connected to sites. Stop one of them.`,
-    );
+  return withFreeUser(usersOf(grant), SECRETS, (user) =>
+    withBrokerLogin(() => ({ user, password }), args, run),
+  ).catch((cause: unknown) => {
+    if (!isTrivetError(cause, "broker-unreachable") || !/not authorized/i.test(cause.message)) throw cause;
+    const advice = `The grant of ${grant.name} has expired, has been revoked or replaced, or is not on the server yet.`;
+    throw new TrivetError("grant-refused", `${cause.message}\n${advice}`, { cause });
   });
 }
 

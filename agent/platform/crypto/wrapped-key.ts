@@ -13,7 +13,8 @@ import { type AgreementKey, agreementKeyOf } from "./x25519.ts";
 /** Every use of this encryption. A message can be decrypted only for the purpose that it was encrypted for. */
 export type Purpose =
   | readonly ["wrapped key", clusterId: string, number: number]
-  | readonly ["sealed value" | "data" | "receipt", fleet: string, site: string]
+  | readonly ["sealed value" | "sealing keys" | "data" | "receipt", fleet: string, site: string]
+  | readonly ["app value" | "evidence", fleet: string, app: string]
   | readonly ["broker password"];
 
 const SEED_BYTES = 32;

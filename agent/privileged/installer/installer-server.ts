@@ -41,13 +41,8 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
 
   const install = async (request: IncomingMessage, asked: InstallRequest): Promise<unknown> => {
     const artifact = await openArtifact(detachBody(request));
-    const { name, version, kind } = artifact.manifest;
+    const { name, version } = artifact.manifest;
     const keyId = await checkArtifact(artifact, await readTrust(trustedKeys, logger));
-    if (kind === "workload")
-      throw new TrivetError(
-        "refused",
-        `${name} is a workload. Publish it with trivet update deploy, or in a channel.`,
-      );
     const caller = { who, ...claimedUser(request.headers), from: "socket" };
     logger.log("audit", "Audit: request accepted.", { ...caller, what: `install ${name} ${version}`, keyId });
     // Suspend the idle timeout while the upload waits for the `download-enter` hooks, which have their own timeout.

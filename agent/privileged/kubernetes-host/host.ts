@@ -42,11 +42,9 @@ import {
   ctr,
   exportImage,
   importImages,
-  keepArchives,
   keepImages,
   listBlobs,
   receiveImage,
-  storeArchive,
 } from "./images.ts";
 import { POLICY_TABLE, replaceTable, setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
 import {
@@ -238,8 +236,6 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
     "export-image": async (request, response) =>
       pipeline(await exportImage(await readArgument(request)), response, { end: false }),
     "receive-image": (request) => images.run(() => receiveImage(request)),
-    "store-image-archive": (request) => images.run(() => storeArchive(request)),
-    "keep-image-archives": withLock(images, keepArchives),
     "create-volume": withLock(volumes, (name) => createVolume(parseVolumeName(name))),
     "delete-volume": withLock(volumes, (name) => deleteVolume(host, parseVolumeName(name))),
   };

@@ -1,6 +1,6 @@
 import { createHash } from "node:crypto";
 import { createReadStream, existsSync } from "node:fs";
-import { readdir, readFile, rename, rm, stat, writeFile } from "node:fs/promises";
+import { readdir, readFile, rename, rm, stat } from "node:fs/promises";
 import { uptime } from "node:os";
 import { basename, join } from "node:path";
 import { pipeline, Readable } from "node:stream";
@@ -182,39 +182,6 @@ async function adoptArchive(hidden: string, name: string): Promise<void> {
   await rename(hidden, join(IMAGES_DIRECTORY, name));
   const newest = (await listArchives()).at(-1);
   if (newest?.name === name) await writeOutcomes({ ...(await readOutcomes()), [newest.stamp]: { names } });
-}
-
-const WORKLOAD_ARCHIVE = /^workload-([0-9a-f]{64})\./;
-const GZIP_MAGIC = 0x1f;
-
-/** See `HostVerbs`. */
-export async function storeArchive(archive: Readable): Promise<void> {
-  const [unfinished, hash] = [join(IMAGES_DIRECTORY, ".workload"), createHash("sha256")];
-  let isPacked: boolean | undefined;
-  async function* chunks(): AsyncIterable<Buffer> {
-    for await (const chunk of archive) {
-      isPacked ??= chunk[0] === GZIP_MAGIC;
-      hash.update(chunk);
-      yield chunk;
-    }
-  }
-  try {
-    await writeFile(unfinished, chunks(), { flush: true });
-    await adoptArchive(unfinished, `workload-${hash.digest("hex")}.${isPacked ? "tgz" : "tar"}`);
-  } finally {
-    await rm(unfinished, { force: true });
-  }
-}
-
-/** See `HostVerbs`. */
-export async function keepArchives(hashes: unknown): Promise<readonly string[]> {
-  const kept: string[] = [];
-  for (const { name } of await listArchives()) {
-    const [, hash] = WORKLOAD_ARCHIVE.exec(name) ?? [];
-    if (hash && (!Array.isArray(hashes) || hashes.includes(hash))) kept.push(hash);
-    else if (hash) await rm(join(IMAGES_DIRECTORY, name));
-  }
-  return kept;
 }
 
 /** Runs containerd's client on Kubernetes' containers and images. Resolves with the lines that it prints. */

@@ -19,7 +19,7 @@ import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from 
  */
 
 /** The kinds of artifact that are built from files. */
-export const KINDS = ["packages", "workload", "system"] as const;
+export const KINDS = ["packages", "system"] as const;
 /**
  * The name and the kind of the one artifact without files. It tells a box to install its distribution's security updates. Its version is
  * the time at which it was built, in a form that sorts as text.
@@ -27,9 +27,6 @@ export const KINDS = ["packages", "workload", "system"] as const;
 export const PATCHES = "patches";
 const FORMAT = 1;
 const MANIFEST_BYTES_MAX = 64 * 1024;
-/** The file with a workload's Kubernetes objects, as a JSON list that the agent reads into memory. All other files are image archives. */
-export const OBJECTS_FILE = "objects.json";
-const OBJECTS_BYTES_MAX = 16 * 1024 * 1024;
 const FILES_MAX = 64;
 /** Names end up in environment variables, paths and logs, so they must not contain characters that are special there. */
 const PLAIN = /^[A-Za-z0-9][A-Za-z0-9._+~,-]{0,99}$/;
@@ -37,18 +34,12 @@ export const SHA256 = /^[0-9a-f]{64}$/;
 
 const PLAIN_TEXT = text("1 to 100 letters, digits or . _ + ~ , - and start with a letter or digit", PLAIN);
 
-const ARTIFACT_FILE = v.pipe(
-  object({
-    /** The file name, without a directory. */
-    name: PLAIN_TEXT,
-    bytes: integer(0),
-    sha256: text("64 hex digits", SHA256),
-  }),
-  v.check(
-    ({ name, bytes }) => name !== OBJECTS_FILE || bytes <= OBJECTS_BYTES_MAX,
-    `has a workload's objects, which must not exceed ${OBJECTS_BYTES_MAX} bytes`,
-  ),
-);
+const ARTIFACT_FILE = object({
+  /** The file name, without a directory. */
+  name: PLAIN_TEXT,
+  bytes: integer(0),
+  sha256: text("64 hex digits", SHA256),
+});
 type ArtifactFile = Parsed<typeof ARTIFACT_FILE>;
 
 /** Describes an artifact's contents and target boards. The signatures cover the manifest, which covers the files through their hashes. */
@@ -56,7 +47,7 @@ const MANIFEST = object({
   /** The name of the software, such as `shop-app`. */
   name: PLAIN_TEXT,
   version: PLAIN_TEXT,
-  /** The agent applies a `workload` to Kubernetes. The installer's hooks install all other kinds on each box. */
+  /** The installer's hooks tell by this how to install it. */
   kind: v.picklist([...KINDS, PATCHES]),
   /** Determines the order of releases that have the same name. By default it is the build time, in Unix seconds. */
   number: integer(0),

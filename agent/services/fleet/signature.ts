@@ -16,7 +16,10 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
  * kind is not valid for another.
  */
 type Signed =
+  | "app"
+  | "app report"
   | "artifact"
+  | "catalog"
   | "channel"
   | "document"
   | "grant"
@@ -155,6 +158,11 @@ export function formatKeyLine(key: KeyObject): string {
 export function parseKeyLine(line: unknown): Buffer | null {
   const isKey = typeof line === "string" && /^MCowBQYDK2VwAyEA[A-Za-z0-9+/]{43}=$/.test(line);
   return isKey ? Buffer.from(line, "base64").subarray(-PUBLIC_KEY_BYTES) : null;
+}
+
+/** The inverse of `formatKeyLine`, for a line that `parseKeyLine` accepts. */
+export function keyOfLine(line: string): KeyObject {
+  return createPublicKey({ key: Buffer.from(line, "base64"), type: "spki", format: "der" });
 }
 
 function parseKey(parse: () => KeyObject, path: string, kind: string): KeyObject {

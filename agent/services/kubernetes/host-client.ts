@@ -28,12 +28,8 @@ export interface HostVerbs {
   readonly "list-blobs": null;
   /** Returns an archive of an image, without the blobs in `omitted`, which the receiving box already has. */
   readonly "export-image": { readonly name: string; readonly omitted: readonly string[] };
-  /** Imports an archive from `export-image`. */
+  /** Imports an OCI image layout, which may lack the blobs that the box has. */
   readonly "receive-image": Readable;
-  /** Imports a workload's archive, and keeps it in `IMAGES_DIRECTORY` under its SHA-256. */
-  readonly "store-image-archive": Readable;
-  /** Deletes the archives from `store-image-archive` whose SHA-256 is not listed. Null keeps all. Returns the remaining hashes. */
-  readonly "keep-image-archives": readonly string[] | null;
   readonly "create-volume": string;
   readonly "delete-volume": string;
 }
@@ -44,7 +40,6 @@ interface HostResults {
   readonly "read-version": string;
   readonly "keep-images": readonly Image[];
   readonly "list-blobs": readonly string[];
-  readonly "keep-image-archives": readonly string[];
 }
 
 export interface Restarts {

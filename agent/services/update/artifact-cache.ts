@@ -20,7 +20,11 @@ export interface CachedFile {
   readonly state: "partial" | "queued" | "downloading" | "complete";
 }
 
-interface CacheOptions extends Context {
+type RemoteFile = Pick<SoftwareEntry, "from" | "sha256" | "bytes">;
+
+export interface CacheOptions extends Context {
+  /** The name under which the boxes ask each other for this cache's files. */
+  readonly method: string;
   readonly nodeId: string;
   readonly directory: string;
   readonly settings: Pick<Settings, "updateBytesPerS">;
@@ -29,7 +33,6 @@ interface CacheOptions extends Context {
   readonly peers: () => ReadonlyMap<string, { readonly files: readonly CachedFile[] }>;
 }
 
-const METHOD = "update/artifact";
 const PARTIAL = ".part";
 /** How long a box stays `queued` before it downloads, so that it has time to learn which other boxes want the file. */
 const QUEUE_MS = 3_000;
@@ -51,7 +54,7 @@ export class ArtifactCache {
 
   constructor(options: CacheOptions) {
     this.#options = options;
-    this.#transfers = new Transfers(options, METHOD, async ({ sha256, offset }) => {
+    this.#transfers = new Transfers(options, options.method, async ({ sha256, offset }) => {
       const file = this.#files.get(sha256);
       if (file === undefined)
         throw new TrivetError("download-failed", "the other box no longer has the artifact");
@@ -63,13 +66,14 @@ export class ArtifactCache {
     return [...this.#files.values()];
   }
 
-  /** Deletes all artifacts except `hashes`, and registers the kept files that are already on disk. Do not call it during a `fetch`. */
-  async keep(hashes: readonly string[]): Promise<void> {
+  /** Deletes all artifacts except `hashes`, or none for null, and registers the kept files that are already on disk. Do not call it during a `fetch`. */
+  async keep(hashes: readonly string[] | null): Promise<void> {
     const { directory } = this.#options;
-    for (const sha256 of this.#files.keys()) if (!hashes.includes(sha256)) this.#files.delete(sha256);
+    for (const sha256 of this.#files.keys())
+      if (hashes?.includes(sha256) === false) this.#files.delete(sha256);
     for (const name of (await unlessMissing(readdir(directory))) ?? []) {
       const [sha256, path] = [name.replace(PARTIAL, ""), join(directory, name)];
-      if (hashes.includes(sha256))
+      if (hashes?.includes(sha256) ?? true)
         this.#change(sha256, {
           state: sha256 === name ? "complete" : "partial",
           bytes: (await stat(path)).size,
@@ -79,7 +83,7 @@ export class ArtifactCache {
   }
 
   /** Resolves with the path of the artifact, once its hash has been checked. Rejects with `refused`, `no-space` or another error. */
-  async fetch(entry: SoftwareEntry, web: WebOptions): Promise<string> {
+  async fetch(entry: RemoteFile, web: WebOptions): Promise<string> {
     const { sha256, from } = entry;
     const before = this.#get(sha256);
     if (before.state !== "complete")
@@ -100,7 +104,7 @@ export class ArtifactCache {
     return complete;
   }
 
-  async #receive(entry: SoftwareEntry, web: WebOptions): Promise<void> {
+  async #receive(entry: RemoteFile, web: WebOptions): Promise<void> {
     const { directory, clock } = this.#options;
     const { sha256, bytes } = entry;
     await mkdir(directory, { recursive: true });
@@ -144,7 +148,7 @@ export class ArtifactCache {
     return state === "downloading" || (state === "queued" && nodeId < this.#options.nodeId);
   }
 
-  async #download(entry: SoftwareEntry, web: WebOptions): Promise<void> {
+  async #download(entry: RemoteFile, web: WebOptions): Promise<void> {
     const { clock, random } = this.#options;
     const backoff = new Backoff(RESUME_MS.min, RESUME_MS.max, random);
     let [triesLeft, most] = [TRIES_MAX, 0];
@@ -159,7 +163,7 @@ export class ArtifactCache {
   }
 
   /** Yields the bytes that this box still lacks, at the configured rate. */
-  async *#readFromWeb({ from, sha256, bytes }: SoftwareEntry, web: WebOptions): AsyncIterable<Uint8Array> {
+  async *#readFromWeb({ from, sha256, bytes }: RemoteFile, web: WebOptions): AsyncIterable<Uint8Array> {
     const { clock, settings } = this.#options;
     const offset = this.#get(sha256).bytes;
     const response = await openUrl(from, offset, web);
@@ -184,7 +188,7 @@ export class ArtifactCache {
   }
 
   /** Appends to the partial file. It does not sync, because the hash check detects any damage from a power cut. */
-  async #append({ from, sha256, bytes }: SoftwareEntry, chunks: AsyncIterable<Uint8Array>): Promise<void> {
+  async #append({ from, sha256, bytes }: RemoteFile, chunks: AsyncIterable<Uint8Array>): Promise<void> {
     const file = await open(this.#pathOf({ sha256, state: "partial" }), "a");
     try {
       await file.truncate(this.#get(sha256).bytes);

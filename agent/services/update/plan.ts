@@ -5,7 +5,7 @@ import { messageOf } from "../../platform/trivet-error.ts";
 import { PATCHES } from "../fleet/artifact.ts";
 import { ARCHITECTURE, checkOrder, type Installed } from "../fleet/artifact-policy.ts";
 import { parseChannel } from "../fleet/document/channel-document.ts";
-import { type DesiredState, desiredState } from "../fleet/document/desired-state.ts";
+import { desiredState } from "../fleet/document/desired-state.ts";
 import { type ChangeProblemId, changeProblem } from "../fleet/site/change-problems.ts";
 import type { SiteFleet } from "../fleet/site/fleet-site.ts";
 import type { BoxReport } from "../kubernetes/report.ts";
@@ -15,15 +15,12 @@ import { releaseProblem } from "./report.ts";
 import { findFailure, type Release, SETTINGS_RELEASE, type SiteState, type Wanted } from "./site-state.ts";
 import type { Job, Staged } from "./staging.ts";
 import type { Candidate } from "./turn.ts";
-import type { WorkloadTarget } from "./workloads.ts";
 
 /** The input to planning that comes from the fleet's documents, the channel and the stored `SiteState`. */
 export interface Goal {
   readonly state: SiteState;
   /** The software for this box. */
   readonly wanted: readonly Wanted[];
-  /** The desired state of the site as a whole. Null if the site has no document at all, in which case workloads are left alone. */
-  readonly site: DesiredState | null;
   readonly channelExpiresMs: number | null;
 }
 
@@ -34,9 +31,7 @@ export function findGoal(state: SiteState, fleet: SiteFleet | null, { node, clus
   const place = fleet?.enrolment ?? { fleet: "", site: cluster.id ?? "" };
   const { software } = desiredState(documents, { ...place, node: node.name, arch: ARCHITECTURE });
   const wanted = [...software].map(([name, entry]) => ({ ...entry, name }));
-  const hasDocument = Object.values(documents).some(Boolean);
-  const site = hasDocument ? desiredState(documents, { ...place, node: null }) : null;
-  return { state, wanted, site, channelExpiresMs: channel?.expiresMs ?? null };
+  return { state, wanted, channelExpiresMs: channel?.expiresMs ?? null };
 }
 
 export interface Situation extends Goal {
@@ -60,7 +55,6 @@ export interface Plan {
   readonly candidates: readonly Candidate[];
   /** True if this box is waiting for the turn: it has no obstacle, and it has packages ready or is still downloading. */
   readonly isQueued: boolean;
-  readonly workloads: readonly WorkloadTarget[];
   readonly problems: readonly Problem[];
 }
 
@@ -72,42 +66,28 @@ interface Progress {
 
 /** Decides what this box does next, and what it reports. Pure. */
 export function planUpdates(situation: Situation): Plan {
-  const { state, wanted, site, node, packages, boxes, obstacle } = situation;
-  const good = Object.values(state.workloads).flatMap((workload) => workload.good ?? []);
-  const installed = {
-    ...state.removed,
-    ...packages,
-    ...Object.fromEntries(good.map((release) => [release.name, release])),
-  };
+  const { state, wanted, node, packages: installed, obstacle } = situation;
   const lacking = wanted.filter((each) => !isSatisfied(each, installed));
   const progress = new Map(lacking.map((each) => [each.name, assess(each, installed, situation)]));
-  const staged = [...progress.values()].flatMap((each) => each.staged ?? []);
-  const ready = staged.filter(({ manifest }) => manifest.kind !== "workload");
-  const isDownloading = [...progress.values()].some((each) => isRunning(each) && !each.staged);
-  const fresh = staged.flatMap(({ manifest }) => (manifest.kind === "workload" ? [manifest.name] : []));
-  const names = new Set([...fresh, ...Object.keys(state.workloads)]);
-  const workloads = [...(site ? names : [])].map((name) => targetOf(name, situation, progress.get(name)));
+  const ready = [...progress.values()].flatMap((each) => each.staged ?? []);
+  const isDownloading = [...progress.values()].some((each) => isRunning(each));
   ready.sort((one, other) => rankOf(one.release) - rankOf(other.release));
   // Drop the progress of the release that this box is installing, because `listUpdateProblems` already reports that installation.
   if (state.turn?.nodeId === node.id && obstacle === null) progress.delete(state.turn.release.name);
   const problems = [...progress.values()].map(({ problem }) => problem);
-  for (const { name, goal } of workloads.filter(({ goal }) => goal === "remove" || goal === "roll back"))
-    problems.push(changeProblem("an-update-is-running", `software/${name}`, `trying to ${goal} its objects`));
   // Report a change that root has made with apt, but do not revert it, because it may be a repair.
   for (const { name } of wanted) {
-    const { version, actual } = packages[name] ?? {};
+    const { version, actual } = installed[name] ?? {};
     if (actual === undefined) continue;
     const why = `${version} has been ${actual === null ? "removed" : `replaced by ${actual}`} on the box`;
     problems.push(changeProblem("a-box-overrides-the-fleet", `software/${name}`, why, node.name));
   }
   return {
     installed,
-    // A workload's last good release is needed for rolling back, and for correcting drift.
-    needed: [...(boxes.length > 0 ? good : []), ...lacking.filter((each) => !findFailure(state, each))],
-    kept: [...wanted, ...good].map(({ sha256 }) => sha256),
+    needed: lacking.filter((each) => !findFailure(state, each)),
+    kept: wanted.map(({ sha256 }) => sha256),
     candidates: isDownloading ? [] : ready.map((each) => ({ ...each, drain: needsDrain(each, situation) })),
     isQueued: (isDownloading || ready.length > 0) && obstacle === null,
-    workloads,
     problems,
   };
 }
@@ -166,7 +146,7 @@ function rankOf({ name, number }: Release): number {
 }
 
 function assess(wanted: Wanted, installed: Installed, situation: Situation): Progress {
-  const { state, site, jobOf, files, boxes, obstacle } = situation;
+  const { state, jobOf, files, boxes, obstacle } = situation;
   const { name, sha256 } = wanted;
   const { name: node, id: nodeId } = situation.node;
   const failure = findFailure(state, wanted);
@@ -187,15 +167,8 @@ function assess(wanted: Wanted, installed: Installed, situation: Situation): Pro
   } catch (error) {
     return progress("a-change-has-failed", messageOf(error), node);
   }
-  if (manifest.kind !== "workload") {
-    const why = `${manifest.version}: ${obstacle ?? "waiting for its turn, and for any other download"}`;
-    return { ...progress("an-update-is-pending", why, node), staged };
-  }
-  if (site?.software.get(name)?.sha256 !== sha256)
-    return progress("a-change-has-failed", "a workload cannot be in a rule for a `node` or an `arch`");
-  if (boxes.length === 0)
-    return progress("an-update-is-pending", "waiting for a box that runs Kubernetes", node);
-  return { ...progress("an-update-is-running", `applying ${manifest.version}`), staged };
+  const why = `${manifest.version}: ${obstacle ?? "waiting for its turn, and for any other download"}`;
+  return { ...progress("an-update-is-pending", why, node), staged };
 }
 
 function isRunning({ problem }: Progress): boolean {
@@ -209,12 +182,4 @@ function needsDrain({ manifest }: Staged, { boxes, node }: Situation): boolean {
   return (
     manifest.drain || manifest.kind === "system" || planMinorUpgrade(manifest, boxes, node.id).needsDrain
   );
-}
-
-function targetOf(name: string, { state, site, jobOf }: Situation, progress?: Progress): WorkloadTarget {
-  // The goal is `update` even while a restarted box verifies the artifact again. Otherwise a half-applied update would be rolled back.
-  if (progress && isRunning(progress)) return { name, goal: "update", staged: progress.staged };
-  const { good, isMixed } = state.workloads[name] ?? {};
-  if (!good || !site?.software.has(name)) return { name, goal: "remove", staged: undefined };
-  return { name, goal: isMixed ? "roll back" : "keep", staged: jobOf(good)?.staged };
 }

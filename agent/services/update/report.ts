@@ -13,8 +13,6 @@ export interface NodeUpdates {
   readonly node: string;
   readonly installed: readonly (Pick<Installed[string], "version" | "number"> & { readonly name: string })[];
   readonly files: readonly CachedFile[];
-  /** The hashes of the workload artifacts whose images this box has imported. */
-  readonly imported: readonly string[];
   /** See `Plan`. */
   readonly isQueued: boolean;
   readonly problems: readonly Problem[];
@@ -24,7 +22,6 @@ export const NO_UPDATES: NodeUpdates = {
   node: "",
   installed: [],
   files: [],
-  imported: [],
   isQueued: false,
   problems: [],
 };

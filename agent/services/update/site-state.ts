@@ -1,7 +1,6 @@
 import { isDeepStrictEqual } from "node:util";
 import { type ObjectsService, retryConflict } from "../../core/datastore/objects-service.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
-import type { Installed, InstalledRelease } from "../fleet/artifact-policy.ts";
 import type { SoftwareEntry } from "../fleet/document/fleet-document.ts";
 
 /** The site-wide state of updates. It is one object in the store, which boxes change by compare-and-swap. */
@@ -10,9 +9,6 @@ export interface SiteState {
   readonly turn: Turn | null;
   /** Oldest first. */
   readonly failures: readonly Failure[];
-  readonly workloads: Readonly<Record<string, Workload>>;
-  /** For each workload that was ever removed, its last good release before that. */
-  readonly removed: Installed;
   /** The newest signed file of the site's channel, and the URL that it came from. */
   readonly channel: { readonly url: string; readonly file: string } | null;
 }
@@ -45,18 +41,9 @@ export interface Turn {
 
 export interface Failure {
   readonly release: Release;
-  /** The name of the box on which the release failed. Absent for a workload. */
-  readonly node?: string;
+  /** The name of the box on which the release failed. */
+  readonly node: string;
   readonly why: string;
-}
-
-export interface Workload {
-  /** The last release that became ready. */
-  readonly good: (Release & InstalledRelease) | null;
-  /** True if Kubernetes may have objects from a release other than `good`. */
-  readonly isMixed: boolean;
-  /** The API paths of all objects that the workload may have created, except those that are never deleted. */
-  readonly objects: readonly string[];
 }
 
 export type StateStore = Pick<ObjectsService, "get" | "write">;
@@ -71,8 +58,6 @@ export function parseState(body: Uint8Array | undefined): SiteState {
   return {
     turn: null,
     failures: [],
-    workloads: {},
-    removed: {},
     channel: null,
     ...parseJsonObject(body ?? ""),
   };

@@ -51,10 +51,6 @@ export class Staging {
   constructor(options: StagingOptions) {
     this.#options = options;
     this.#task = options.scope.every(RETRY_MS, () => this.#run());
-    // Check the staged files for damage daily, because a workload's artifact may stay in use for years.
-    options.scope.every(DAY_MS, async () => {
-      for (const { wanted } of this.#jobs) await this.isIntact(wanted);
-    });
   }
 
   /** Stages `needed`, and deletes all files not listed in `kept`. That list includes installed artifacts, which other boxes may need. */

@@ -35,8 +35,6 @@ import { Restarts, type RestartsOptions } from "./restarts.ts";
 import { parseState, SETTINGS_RELEASE, type Turn } from "./site-state.ts";
 import { Staging } from "./staging.ts";
 import { Turns } from "./turn.ts";
-import type { WorkloadAccess } from "./workload-tokens.ts";
-import { Workloads } from "./workloads.ts";
 
 export interface UpdaterOptions extends RestartsOptions {
   readonly settings: Settings;
@@ -44,7 +42,6 @@ export interface UpdaterOptions extends RestartsOptions {
   readonly clusterId: () => string | null;
   /** Null if nothing would start the agent again. A person must then restart it for new settings. */
   readonly manager: ServiceManager | null;
-  readonly access: WorkloadAccess;
   readonly objects: ObjectsService;
   readonly database: Pick<DatabaseService, "backUp">;
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
@@ -71,7 +68,7 @@ const BACKUP_FILE = "before-kubernetes-upgrade.db";
 
 /**
  * Updates this box to the software that the site's documents and channel specify. `planUpdates` makes a new plan on each status update.
- * `Staging` fetches and verifies each artifact. Then `Turns` passes it to the installer, or `Workloads` applies it to Kubernetes. Settings
+ * `Staging` fetches and verifies each artifact. Then `Turns` passes it to the installer. Settings
  * that need a restart take the same turn as software, with `Restarts` as their installer.
  */
 export class Updater {
@@ -86,7 +83,6 @@ export class Updater {
   readonly #restartTurns: Turns;
   readonly #channelPolls: Task;
   readonly #installerPolls: Task;
-  #workloads: Workloads | null = null;
   #fleet: SiteFleet | null = null;
   /** These are null until the documents and the site's state are known. */
   #goal: Goal | null = null;
@@ -106,7 +102,12 @@ export class Updater {
     const context = { ...options, access: () => this.#fleet?.enrolment ?? null };
     const successions = () => this.#successions;
     const directory = join(dataPath, "artifacts");
-    this.#cache = new ArtifactCache({ ...options, directory, peers: () => this.#peers });
+    this.#cache = new ArtifactCache({
+      ...options,
+      directory,
+      method: "update/artifact",
+      peers: () => this.#peers,
+    });
     this.#staging = new Staging({ ...context, cache: this.#cache, successions });
     const turnOptions = {
       ...options,
@@ -144,7 +145,6 @@ export class Updater {
         this.#installerPolls.wake();
     });
     scope.every(TICK_MS, () => this.#tendTurn());
-    scope.every(TICK_MS, () => this.#tendWorkloads());
   }
 
   /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
@@ -221,7 +221,6 @@ export class Updater {
       node: status.node.name,
       installed: listPresent(plan.installed),
       files: this.#cache.files,
-      imported: this.#workloads?.imported ?? [],
       isQueued: plan.isQueued || restart.isQueued,
       problems: problems
         .slice(0, PROBLEMS_MAX)
@@ -239,8 +238,6 @@ export class Updater {
       yield changeProblem("an-update-is-stuck", "turn", messageOf(installer), node);
     if (installer && this.#successions.length > 0 && !isTrivetError(installer, "installer-unreachable"))
       yield changeProblem("an-update-is-stuck", "artifact key", messageOf(installer), node);
-    for (const why of this.#workloads?.problems ?? [])
-      yield changeProblem("an-update-is-stuck", "workloads", why, node);
     const isRefused = isTrivetError(channel, "document-refused", "untrusted");
     const id = isRefused ? "a-document-is-refused" : "head-office-is-unreachable";
     if (channel) yield changeProblem(id, "channel", messageOf(channel), node);
@@ -314,13 +311,6 @@ export class Updater {
       if (isTrivetError(reason, "installer-unreachable")) this.#installerPolls.wake();
       logger.log("debug", "Cannot continue with the update turn yet.", { reason });
     });
-  }
-
-  #tendWorkloads(): void {
-    const [box, targets, site] = [this.#options.kubernetes(), this.#plan?.workloads, this.#goal?.site];
-    if (!box || !targets || !site || (targets.length === 0 && this.#workloads === null)) return;
-    this.#workloads ??= new Workloads({ ...this.#options, box, peers: () => this.#peers });
-    this.#workloads.reconcile(targets, site.apps, this.#fleet);
   }
 
   /** Resolves once the cluster can spare this box. Rejects with `timeout`. */

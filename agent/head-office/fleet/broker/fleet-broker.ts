@@ -3,6 +3,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import type { IClientOptions, OnMessageCallback } from "mqtt";
 import { BrokerClient } from "../../../core/bus/broker-client.ts";
 import { systemClock } from "../../../platform/clock.ts";
+import { matchesTopic } from "../../../platform/text/topic-filter.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import {
   type BrokerAccess,
@@ -225,7 +226,8 @@ export class FleetBroker {
 
   /** Subscribes, and resolves once the retained messages have arrived. */
   async #subscribe(topics: readonly string[]): Promise<void> {
-    const packets = inParts(topics, TOPICS_PER_PACKET);
+    // Our server takes only one wildcard in each packet.
+    const packets = inParts(topics, topics.some((topic) => topic.includes("+")) ? 1 : TOPICS_PER_PACKET);
     for (const some of inParts(packets, TOPICS_AT_ONCE / TOPICS_PER_PACKET))
       await Promise.all(
         some.map((packet) => this.#call((client) => client.subscribeAsync([...packet], { qos: 0 }))),
@@ -308,9 +310,12 @@ export async function connectClient(access: BrokerAccess, options: IClientOption
   return client;
 }
 
-/** Ignores empty messages and all other topics. A broker could invent any number of topics, and so fill a map that is keyed by topic. */
+/** Ignores empty messages and all other topics. A broker could invent any number of topics, and so fill a map that is keyed by topic. The caller must bound what matches a `+`. */
 function onlyFor(topics: readonly string[], onMessage: OnMessageCallback): OnMessageCallback {
   const wanted = new Set(topics);
+  const filters = topics.filter((topic) => topic.includes("+"));
   return (topic, payload, packet) =>
-    wanted.has(topic) && payload.length > 0 && onMessage(topic, payload, packet);
+    (wanted.has(topic) || filters.some((filter) => matchesTopic(filter, topic))) &&
+    payload.length > 0 &&
+    onMessage(topic, payload, packet);
 }

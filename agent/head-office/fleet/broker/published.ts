@@ -21,7 +21,8 @@ export interface Signed<Content> {
 
 interface CopyOptions<Content> {
   readonly topic: string;
-  readonly file: string;
+  /** Null to keep the message only in memory. */
+  readonly file: string | null;
   /** Returns null, or throws a `TrivetError`, unless the message belongs on this topic and is signed with the current key. */
   open(bytes: Buffer): Content | null;
   versionOf(content: Content): number;
@@ -30,13 +31,13 @@ interface CopyOptions<Content> {
 /** The newest message of one retained topic, as far as the file in `published/` and the broker have shown. */
 export class Copy<Content> {
   readonly topic: string;
-  readonly #path: string;
+  readonly #path: string | null;
   readonly #options: CopyOptions<Content>;
   #newest: Signed<Content> | null = null;
 
   constructor(options: CopyOptions<Content>) {
     this.topic = options.topic;
-    this.#path = `${PUBLISHED}/${options.file}`;
+    this.#path = options.file && `${PUBLISHED}/${options.file}`;
     this.#options = options;
     this.update(null);
   }
@@ -70,7 +71,7 @@ export class Copy<Content> {
   /** Returns the file's bytes without verifying them, or null if there is no file. */
   readFile(): Buffer | null {
     try {
-      return readFileSync(this.#path);
+      return this.#path === null ? null : readFileSync(this.#path);
     } catch (cause) {
       if (systemErrorCode(cause) === "ENOENT") return null;
       throw new TrivetError("command-failed", `Cannot read ${this.#path}: ${messageOf(cause)}`, { cause });
@@ -79,6 +80,7 @@ export class Copy<Content> {
 
   /** Replaces the file, whatever version it has: a new key may start with a lower one. Throws `command-failed`. */
   save(bytes: Buffer): void {
+    if (this.#path === null) return void this.update(bytes);
     // `replaceFileAt` has one temporary name for all writers, but a command and the collector save each document at the same moment.
     const unfinished = `${this.#path}.${process.pid}.new`;
     try {

@@ -58,8 +58,8 @@ export async function withBrokerLogin<T>(
   findLogin: () => BrokerUrl["login"],
   args: ParsedArguments,
   act: BrokerAction<T>,
+  fleet = knownFleet(),
 ): Promise<T> {
-  const fleet = knownFleet();
   const { access, login } = resolveBroker(fleet, findLogin, args);
   const broker = await FleetBroker.open(fleet, access, login);
   return act(broker, fleet).finally(() => broker.close());

@@ -19,7 +19,9 @@ export interface Fleet {
   readonly broker: string;
   /** The CA certificates for the broker, as PEM. Null selects Node's built-in list. */
   readonly authorities: string | null;
-  /** The URL of the directory from which the sites download software. Null if each command must be told. */
+  /** The URL of the OCI registry that has the apps. Its path is the prefix of the repositories. Null if the fleet has none. */
+  readonly registry: string | null;
+  /** The URL of the directory from which the sites download packages. Null with `hasServer`, or if each command must be told. */
   readonly updates: string | null;
   /** The public keys that sign documents, as PEM. The last key is current, and the earlier keys are revoked. */
   readonly operators: readonly string[];

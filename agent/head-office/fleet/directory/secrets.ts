@@ -3,6 +3,7 @@ import { existsSync } from "node:fs";
 import { appendFile } from "node:fs/promises";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
+import { parseSealingKeys } from "../../../services/apps/format/sealing.ts";
 import { parseSigningKey } from "../../../services/fleet/signature.ts";
 
 /** The private part of a fleet's directory. `trivet fleet init` creates it, and later commands find their keys and passwords in it. */
@@ -13,6 +14,8 @@ const PASSWORD_BYTES = 24;
 /** The broker users of head office. A second login as the same user ends the first, so commands that run for long have their own. */
 export const OFFICE_USERS = ["operator", "rollout", "collector"] as const;
 export type OfficeUser = (typeof OFFICE_USERS)[number];
+/** On the fleet's own server, each running `trivet app` command takes one of these users. They have the password of `rollout`. */
+export const APP_USERS = Array.from({ length: 8 }, (_, nth) => `rollout-${nth + 1}`);
 
 export function secretPath(name: string): string {
   return `${SECRETS}/${name}`;
@@ -56,6 +59,16 @@ export const COLLECTOR_KEY = keyFlag("key", "collector.key", "the collector's ke
 /** Returns the flag for the key that signs software. Its name is `key` unless the command also takes the fleet's key. */
 export function artifactKeyFlag(name: "key" | "artifact-key" = "key"): KeyFlag {
   return keyFlag(name, "artifact.key", "the key that signs artifacts");
+}
+
+/** Has the present sealing key, followed by all earlier ones. */
+export const SEALING_KEY = secretPath("sealing.key");
+
+/** Throws a `UsageError` if the file is missing or empty. */
+export function readSealingKeys(): readonly [KeyObject, ...KeyObject[]] {
+  const [current, ...earlier] = parseSealingKeys(readTextFile(SEALING_KEY));
+  if (current === undefined) throw new UsageError(`${SEALING_KEY} has no key. Restore it from your backup`);
+  return [current, ...earlier];
 }
 
 export function newPassword(): string {

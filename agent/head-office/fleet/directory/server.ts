@@ -7,7 +7,7 @@ import {
   randomBytes,
 } from "node:crypto";
 import { existsSync } from "node:fs";
-import { chmod, mkdir, readFile } from "node:fs/promises";
+import { mkdir, readFile } from "node:fs/promises";
 import { isIPv6 } from "node:net";
 import { dirname, join } from "node:path";
 import { UsageError } from "../../../cli/command.ts";
@@ -19,22 +19,19 @@ import { keyIdOf, signCertificate, toPem } from "../../../core/tls/sign-certific
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../../platform/listen.ts";
 import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
-import { parseUser, usersOf } from "../../gate/user-name.ts";
+import { parseUser, teamAccount, usersOf } from "../../gate/user-name.ts";
 import type { Fleet } from "./fleet-file.ts";
-import { SECRET_MODE, secretPath } from "./secrets.ts";
+import { APP_USERS, SECRET_MODE, secretPath } from "./secrets.ts";
 
 /**
- * A fleet's `server/` directory has everything that its broker and its web server need. It is copied to a machine on the internet, so it
+ * A fleet's `server/` directory has everything that its broker and its registry need. It is copied to a machine on the internet, so it
  * must never get a key that signs documents or software, a cluster key, or a password in plain text. Its templates are in `configs/server/`.
  */
 export const SERVER = "server";
-/** The directory that the web server serves. */
-export const UPDATES = `${SERVER}/updates`;
 const [PASSWORDS, ACL] = [`${SERVER}/mosquitto.passwd`, `${SERVER}/mosquitto.acl`];
 const [CA_KEY, TLS_CERTIFICATE] = [secretPath("ca.key"), `${SERVER}/tls.crt`];
 export const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
 const [BROKER_PORT, WEB_PORT] = [8883, 8443];
-const PATH_BYTES = 16;
 /** The parameters of `mosquitto_passwd`. Mosquitto 2.0.11 accepts no other length of salt or hash. */
 const HASH = { iterations: 101, saltBytes: 12, bytes: 64 };
 
@@ -49,10 +46,7 @@ export async function writeServer(
   fleet: string,
   host: string,
   logins: Logins,
-): Promise<Pick<Fleet, "broker" | "authorities" | "updates">> {
-  const updates = new URL(
-    `${formatUrl("https", host, WEB_PORT)}/${randomBytes(PATH_BYTES).toString("hex")}/`,
-  );
+): Promise<Pick<Fleet, "broker" | "authorities" | "registry">> {
   const isLocal = isLoopbackHost(host);
   const webAddresses = isLocal ? [isIPv6(host) ? `[${host}]` : host] : ["0.0.0.0", "[::]"];
   const values: Readonly<Record<string, string | number>> = {
@@ -62,7 +56,7 @@ export async function writeServer(
     WEB_PORT,
     BROKER_HOST: isLocal ? host : "",
     WEB_LISTENERS: webAddresses.map((address) => `listen ${address}:${WEB_PORT} ssl;`).join("\n    "),
-    UPDATES_PATH: updates.pathname,
+    APP_USERS: APP_USERS.map((user) => `user ${user}\ntopic readwrite trivet/1/fleet/#`).join("\n"),
   };
   const templates: Readonly<Record<string, string>> = JSON.parse(
     await readFile(new URL("./server.json", import.meta.url), "utf8"),
@@ -78,12 +72,20 @@ export async function writeServer(
     await readFile(new URL("./broker.mjs", import.meta.url), "utf8"),
     0o644,
   );
-  // The web server runs as another user, so the mode must not depend on the operator's umask.
-  await mkdir(UPDATES);
-  await chmod(UPDATES, 0o755);
-  await replaceFileAt(PASSWORDS, withLogins("", logins), SECRET_MODE);
+  await replaceFileAt(
+    PASSWORDS,
+    withLogins(
+      "",
+      new Map([...logins, ...APP_USERS.map((user) => [user, logins.get("rollout") ?? null] as const)]),
+    ),
+    SECRET_MODE,
+  );
   const authorities = await writeCertificates(fleet, [host], null);
-  return { broker: formatUrl("mqtts", host, BROKER_PORT), authorities, updates: updates.href };
+  return {
+    broker: formatUrl("mqtts", host, BROKER_PORT),
+    authorities,
+    registry: formatUrl("https", host, WEB_PORT),
+  };
 }
 
 /**
@@ -152,23 +154,45 @@ export function letIn(logins: Logins): Promise<void> {
 }
 
 /** Lets a person log in with this password, to use the tunnels and read the labels of these sites (null for all). Null removes the person. */
-export async function setPersonLogin(
+export function setPersonLogin(
   fleet: string,
   person: string,
-  login: {
-    readonly password: string;
-    readonly sites: readonly string[] | null;
-    readonly expiresMs: number;
-  } | null,
+  login: (ExpiringLogin & { readonly sites: readonly string[] | null }) | null,
 ): Promise<void> {
-  const users = login === null ? [] : usersOf({ name: person, expiresMs: login.expiresMs });
-  const earlier = [...listPrivilegedUsers(), ...(readTextFile(PASSWORDS).match(/^[^:\n]+/gm) ?? [])].filter(
-    (user) => parseUser(user).account === `${person}@`,
-  );
   const rules = (login?.sites ?? ["+"]).flatMap((name) => {
     const { tunnelIn, tunnelOut, online, site } = fleetTopics({ fleet, site: name });
     return [`write ${tunnelIn}`, `read ${tunnelOut}`, `read ${online}`, `read ${site}`];
   });
+  return setLogin(fleet, person, login, rules);
+}
+
+/** Lets one of an app's keys log in with this password, at the broker and at the registry. Null removes the key. */
+export function setTeamLogin(
+  fleet: string,
+  app: string,
+  key: string,
+  login: ExpiringLogin | null,
+): Promise<void> {
+  const topics = fleetTopics({ fleet, site: "+" });
+  const rules = [`readwrite ${topics.app}${app}`, `read ${topics.appReport}${app}`, `read ${topics.online}`];
+  return setLogin(fleet, teamAccount(app, key), login, rules);
+}
+
+interface ExpiringLogin {
+  readonly password: string;
+  readonly expiresMs: number;
+}
+
+async function setLogin(
+  fleet: string,
+  name: string,
+  login: ExpiringLogin | null,
+  rules: readonly string[],
+): Promise<void> {
+  const users = login === null ? [] : usersOf({ name, expiresMs: login.expiresMs });
+  const earlier = [...listPrivilegedUsers(), ...(readTextFile(PASSWORDS).match(/^[^:\n]+/gm) ?? [])].filter(
+    (user) => parseUser(user).account === `${name}@`,
+  );
   const lines = [...rules, `readwrite ${fleetTopics({ fleet, site: "" }).echo}`].map(
     (rule) => `topic ${rule}`,
   );

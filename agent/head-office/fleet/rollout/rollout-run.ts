@@ -8,23 +8,13 @@ import { describeTime } from "../../../core/placement/plan/explain.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import { PATCHES } from "../../../services/fleet/artifact.ts";
 import { ruleMatches } from "../../../services/fleet/document/desired-state.ts";
 import { formatVersion } from "../../../services/fleet/document/format-version.ts";
-import type { FleetBroker, PolledSite } from "../broker/fleet-broker.ts";
 import { parseSitesFlag, withBroker, withBrokerAs } from "../broker/with-broker.ts";
-import { type Fleet, knownFleet } from "../directory/fleet-file.ts";
-import { Resender } from "./resender.ts";
+import { knownFleet } from "../directory/fleet-file.ts";
 import { bytesOf, parseRollout, type Rollout, type RolloutStep } from "./rollout.ts";
-import {
-  describeProgress,
-  describeSites,
-  listStanding,
-  progressOf,
-  type SiteProgress,
-  sentDocument,
-  sitesAt,
-} from "./site-progress.ts";
+import { describeProgress, describeSites, type SiteProgress, sitesAt } from "./site-progress.ts";
+import { fleetSubject, type SiteView, type Subject } from "./subject.ts";
 
 /** Polls are rate-limited, because every site responds to each poll and some are on metered links. */
 const POLL_MS_MIN = 2_000;
@@ -40,7 +30,7 @@ const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
   "Rollout stopped: another document was published after this rollout was prepared. That document was not overwritten.";
 
-interface RunOptions {
+export interface RunOptions {
   readonly rollout: Rollout;
   readonly soakMs: number;
   /** A site that is silent or applying for this long counts as failed. */
@@ -50,7 +40,7 @@ interface RunOptions {
   /** These sites receive the steps too, but their results are ignored. */
   readonly skipped: readonly string[];
   /** The file that records which sites are participating, and their earlier problems. A restarted run cannot learn this from the broker. */
-  readonly statePath: string;
+  readonly statePath: string | null;
 }
 
 interface Outcome {
@@ -66,7 +56,7 @@ interface Outcome {
  * `run` and `undo` reject with `conflict` if another document has been published, and with `command-failed` if the rollout stalls, for
  * example because no site is online. They also pass on the errors of `FleetBroker`.
  */
-class RolloutRun {
+export class RolloutRun {
   readonly #options: RunOptions;
   /** The steps, followed by the undo. */
   readonly #all: readonly RolloutStep[];
@@ -74,7 +64,9 @@ class RolloutRun {
   readonly #responded: Set<string>;
   /** The problems that each site had before the rollout reached it. See `listStanding`. */
   readonly #standing: Map<string, readonly string[]>;
-  /** The highest version of the fleet document that a site reported in the last poll. Skipped sites are not counted. */
+  /** The first step that includes each site, or undefined if none does. */
+  readonly #firstSteps = new Map<string, RolloutStep | undefined>();
+  /** The highest version of the document that a site reported in the last poll. Skipped sites are not counted. */
   #newestSeen = 0;
   /** For each site that is `silent` or `applying`, the time when the wait for it began. */
   readonly #waitingSinceMs = new Map<string, number>();
@@ -83,7 +75,8 @@ class RolloutRun {
 
   constructor(options: RunOptions) {
     this.#options = options;
-    const saved = existsSync(options.statePath) ? parseJsonObject(readTextFile(options.statePath)) : null;
+    const { statePath } = options;
+    const saved = statePath && existsSync(statePath) ? parseJsonObject(readTextFile(statePath)) : null;
     // The file may be left over from an earlier rollout with the same name, so use it only if the version matches.
     const isOwn = saved?.["version"] === options.rollout.undo.version;
     const load = (name: string) => (isOwn && Array.isArray(saved[name]) ? saved[name] : []);
@@ -92,40 +85,43 @@ class RolloutRun {
     this.#all = [...options.rollout.steps, options.rollout.undo];
   }
 
-  async run(broker: FleetBroker): Promise<Outcome> {
+  get rollout(): Rollout {
+    return this.#options.rollout;
+  }
+
+  async run(subject: Subject): Promise<Outcome> {
     const { rollout, soakMs } = this.#options;
     // After a broker outage the sites need time to reconnect, so restart their deadlines.
     for (const site of this.#waitingSinceMs.keys()) this.#waitingSinceMs.set(site, performance.now());
     // Poll before publishing, so that a site counts as a participant even if the first step takes it offline before it can report.
-    await this.#poll(broker);
-    await this.#current(broker);
+    await this.#poll(subject);
+    await this.#current(subject);
     let sites: readonly SiteProgress[] | null = [];
     for (const step of rollout.steps) {
       if (sites === null || step.version < this.#reached) continue;
       log(`${step.label}: version ${formatVersion(step.version)}, soak time ${describeTime(soakMs)}`);
       await this.#save();
-      if (step.version > this.#reached) await broker.publish("", bytesOf(step));
+      if (step.version > this.#reached) await subject.publish(bytesOf(step));
       this.#reached = step.version;
-      sites = await this.#watch(broker, step);
+      sites = await this.#watch(subject, step);
     }
-    return sites && this.#reached < rollout.undo.version ? { isUndone: false, sites } : this.undo(broker);
+    showProgress("");
+    return sites && this.#reached < rollout.undo.version ? { isUndone: false, sites } : this.undo(subject);
   }
 
   /** Republishes the content from before the rollout, and waits briefly for the online sites to apply it. */
-  async undo(broker: FleetBroker): Promise<Outcome> {
+  async undo(subject: Subject): Promise<Outcome> {
     const { rollout, deadlineMs } = this.#options;
     // Polling is slow, so poll only if the broker has none of the steps. The broker may have lost a step that a site already received.
-    if ((await this.#current(broker)) === null) await this.#poll(broker);
-    const current = await this.#current(broker);
+    if ((await this.#current(subject)) === null) await this.#poll(subject);
+    const current = await this.#current(subject);
     if (!current) throw new TrivetError("conflict", "Nothing to undo: this rollout has not started.");
-    if (current !== rollout.undo) await broker.publish("", bytesOf(rollout.undo));
+    if (current !== rollout.undo) await subject.publish(bytesOf(rollout.undo));
     log(`undo: version ${formatVersion(rollout.undo.version)}`);
-    if (Object.hasOwn(rollout.software, PATCHES))
-      log("The undo keeps the patches from further boxes. It cannot remove them from a box that has them.");
-    const sent = sentDocument("fleet", rollout.undo.version, bytesOf(rollout.undo));
+    if (subject.undoNote) log(subject.undoNote);
     const endMs = performance.now() + Math.min(deadlineMs, UNDO_WAIT_MS);
     for (let isFirst = true; ; isFirst = false) {
-      const sites = await this.#poll(broker, (site, polled) => [progressOf(site, polled, sent)]);
+      const sites = await this.#poll(subject, (_, view) => [view.progress(rollout.undo, undefined)]);
       // A site's first report may still be about the undone update, because not all of its boxes have the undo yet.
       const unsettled = sitesAt(sites, "applying", ...(isFirst ? (["updating", "waiting"] as const) : []));
       if (unsettled.length === 0 || performance.now() >= endMs) return { isUndone: true, sites };
@@ -134,23 +130,20 @@ class RolloutRun {
   }
 
   /** Waits until the step's soak time is over and no site is pending, or a later step is published. Returns null if too many sites fail. */
-  async #watch(broker: FleetBroker, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
+  async #watch(subject: Subject, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
     const { soakMs, deadlineMs, stopAt } = this.#options;
-    const firstSteps = await this.#firstSteps(broker);
-    const resender = new Resender(broker);
     const beganMs = performance.now();
     let soakEndMs = Number.POSITIVE_INFINITY;
     for (let logged = ""; ; ) {
-      const sites = await this.#poll(broker, (site, polled) => {
-        resender.onReport(site, polled);
-        const first = firstSteps.get(site) ?? step;
-        if (first.version <= step.version) return [this.#evaluate(site, polled, step, first)];
-        this.#noteProblems(site, polled);
+      const sites = await this.#poll(subject, (site, view) => {
+        const first = this.#firstStepOf(site);
+        if (first && first.version <= step.version) return [this.#evaluate(site, view, step, first)];
+        this.#noteProblems(site, view);
         return [];
       });
-      if ((await this.#current(broker, step)) !== step) return sites;
+      if ((await this.#current(subject, step)) !== step) return sites;
       await this.#save();
-      await resender.resend();
+      await subject.resend?.();
       const line = `${step.label}: ${sites.length === 0 ? "no site is in this step" : describeProgress(sites)}`;
       if (process.stderr.isTTY) showProgress(line);
       else if (line !== logged) log(line);
@@ -167,8 +160,8 @@ class RolloutRun {
       if (isUntried && nowMs - beganMs >= deadlineMs)
         throw stalled(`No site in the step "${step.label}" is online`);
       if (online > 0 && sitesAt(sites, "excluded").length === online)
-        throw stalled(`The new software applies to no site in the step "${step.label}"`);
-      const added = sites.filter(({ site }) => firstSteps.get(site) === step);
+        throw stalled(`No site in the step "${step.label}" can show whether the change works`);
+      const added = sites.filter(({ site }) => this.#firstStepOf(site) === step);
       const [done, pending] = [
         sitesAt(added, "good", "incomplete"),
         sitesAt(added, "applying", "updating", "waiting", "silent"),
@@ -187,15 +180,12 @@ class RolloutRun {
   }
 
   /** Returns a site's progress with `step`. An overdue site counts as `failed`. `first` is the first step that included the site. */
-  #evaluate(site: string, polled: PolledSite, step: RolloutStep, first: RolloutStep): SiteProgress {
+  #evaluate(site: string, view: SiteView, step: RolloutStep, first: RolloutStep): SiteProgress {
     const { skipped, deadlineMs } = this.#options;
     if (skipped.includes(site)) return { site, stage: "skipped" };
-    const hasApplied = this.#all.some(
-      ({ version }) => version >= first.version && version === polled.report?.seen.fleet,
-    );
+    const hasApplied = this.#all.some(({ version }) => version >= first.version && version === view.seen);
     const isParticipant = hasApplied || this.#responded.has(site) || this.#waitingSinceMs.has(site);
-    const sent = sentDocument("fleet", step.version, bytesOf(step), this.#options.rollout.software);
-    const found = progressOf(site, polled, sent, this.#standing.get(site));
+    const found = view.progress(step, this.#standing.get(site));
     const progress: SiteProgress =
       found.stage === "offline" && isParticipant ? { site, stage: "silent" } : found;
     if (progress.stage !== "applying" && progress.stage !== "silent") {
@@ -209,60 +199,56 @@ class RolloutRun {
     return { site, stage: "failed", reason: progress.reason ? `${overdue}: ${progress.reason}` : overdue };
   }
 
-  async #poll(broker: FleetBroker, evaluate?: (site: string, polled: PolledSite) => readonly SiteProgress[]) {
+  async #poll(subject: Subject, evaluate?: (site: string, view: SiteView) => readonly SiteProgress[]) {
     const { rollout, deadlineMs, skipped } = this.#options;
     const timeoutMs = Math.min(RESPONSE_MS_MAX, deadlineMs / POLLS_PER_DEADLINE);
-    const reports = [...(await broker.reports({ timeoutMs }))];
-    const sites = reports.flatMap(([site, polled]) => evaluate?.(site, polled) ?? []);
-    const responses = reports.filter(([, polled]) => polled.report && polled.hasAnswered);
+    const views = [...(await subject.poll(timeoutMs))];
+    const sites = views.flatMap(([site, view]) => evaluate?.(site, view) ?? []);
+    const responses = views.filter(([, { hasAnswered }]) => hasAnswered);
     if (evaluate) this.#responded.clear();
-    for (const [site, polled] of responses) {
+    for (const [site, view] of responses) {
       this.#responded.add(site);
-      if (Number(polled.report?.seen.fleet) <= rollout.base) this.#noteProblems(site, polled);
+      if (Number(view.seen) <= rollout.base) this.#noteProblems(site, view);
     }
-    const seen = responses.map(([site, { report }]) =>
-      skipped.includes(site) ? 0 : report?.seen.fleet || 0,
-    );
+    const seen = responses.map(([site, view]) => (skipped.includes(site) ? 0 : view.seen || 0));
     this.#newestSeen = Math.max(0, ...seen);
     return sites;
   }
 
   /** Records a site's problems before the rollout reaches it. Do not call this for a site that already has the change. */
-  #noteProblems(site: string, { report }: PolledSite): void {
-    const { steps, undo } = this.#options.rollout;
-    const [first = undo] = steps;
-    if (report) this.#standing.set(site, listStanding(report, first.version));
+  #noteProblems(site: string, view: SiteView): void {
+    if (view.seen !== undefined) this.#standing.set(site, view.standing());
   }
 
   /** Saves the participants. Otherwise, if a step took a site offline, a restarted run would assume that the site was never online. */
-  #save(): Promise<void> {
+  async #save(): Promise<void> {
     const { statePath, rollout } = this.#options;
     const participants = [...new Set([...this.#responded, ...this.#waitingSinceMs.keys()])];
     const state = { version: rollout.undo.version, participants, standing: [...this.#standing] };
-    return replaceFileAt(statePath, JSON.stringify(state));
+    if (statePath !== null) await replaceFileAt(statePath, JSON.stringify(state));
   }
 
-  /** Maps each site to the first step that includes it. */
-  async #firstSteps(broker: FleetBroker): Promise<ReadonlyMap<string, RolloutStep | undefined>> {
+  #firstStepOf(site: string): RolloutStep | undefined {
     const { fleet, steps } = this.#options.rollout;
-    const documents = await broker.documents(broker.sites);
-    const isFor = (site: string, step: RolloutStep): boolean =>
-      step.for.length === 0 ||
-      step.for.some((each) =>
-        ruleMatches({ for: each, set: {} }, { fleet, site, node: null }, documents.get(site)?.labels ?? {}),
+    const matches = (each: RolloutStep["for"][number]) =>
+      ruleMatches({ for: each, set: {} }, { fleet, site, node: null }, {});
+    if (!this.#firstSteps.has(site))
+      this.#firstSteps.set(
+        site,
+        steps.find((step) => step.for.length === 0 || step.for.some(matches)),
       );
-    return new Map(broker.sites.map((site) => [site, steps.find((step) => isFor(site, step))]));
+    return this.#firstSteps.get(site);
   }
 
   /** Returns the latest step that was published, or null if none was. Republishes it if the broker has lost it or has an older step. */
-  async #current(broker: FleetBroker, known?: RolloutStep): Promise<RolloutStep | null> {
-    const copy = broker.published.document("");
+  async #current(subject: Subject, known?: RolloutStep): Promise<RolloutStep | null> {
+    const { broker, copy } = subject;
     const retained = await broker.retainedOn(copy.topic);
     // Another desk may have published with a new key.
     if (retained !== null && copy.open(retained) === null) throw new TrivetError("conflict", SUPERSEDED);
     const newest = copy.update(retained);
     // Without the broker's document, only the sites can show that this directory's copy is out of date.
-    const reported = retained || known ? 0 : newest ? this.#newestSeen : await this.#awaitNewestSeen(broker);
+    const reported = retained || known ? 0 : newest ? this.#newestSeen : await this.#awaitNewestSeen(subject);
     const version = Math.max(newest?.content.version ?? 0, reported);
     // Compare the bytes, because an unrelated document may have the same version as a step.
     const bytes = version === newest?.content.version ? newest.bytes : null;
@@ -272,17 +258,17 @@ class RolloutRun {
     const furthest = this.#all.findLast((step) => versions.includes(step.version));
     if (furthest === undefined) return null;
     this.#reached = furthest.version;
-    if (!retained?.equals(bytesOf(furthest))) await broker.publish("", bytesOf(furthest));
+    if (!retained?.equals(bytesOf(furthest))) await subject.publish(bytesOf(furthest));
     return furthest;
   }
 
-  async #awaitNewestSeen(broker: FleetBroker): Promise<number> {
+  async #awaitNewestSeen(subject: Subject): Promise<number> {
     const { deadlineMs } = this.#options;
     log(
-      "The broker no longer has the fleet document. Waiting for a site to report which version was published last.",
+      "The broker no longer has the document. Waiting for a site to report which version was published last.",
     );
     for (const endMs = performance.now() + deadlineMs; performance.now() < endMs; await delay(POLL_MS_MIN)) {
-      await this.#poll(broker);
+      await this.#poll(subject);
       if (this.#newestSeen > 0) return this.#newestSeen;
     }
     throw stalled("No site has reported its document version");
@@ -302,7 +288,7 @@ function showProgress(text: string): void {
 function stalled(why: string): TrivetError {
   return new TrivetError(
     "command-failed",
-    `${why}, so the rollout has stopped.\nRun it again when the sites are ready, exclude them with --skip, or run trivet rollout undo.`,
+    `${why}, so the rollout has stopped.\nRun it again when the sites are ready, exclude them with --skip, or undo it.`,
   );
 }
 
@@ -329,20 +315,33 @@ export const DEADLINE = durationFlag({
  */
 export async function rollOut(args: ParsedArguments, path = args.operand): Promise<number> {
   const run = loadRun(path, args);
+  return reconnecting((onConnected) =>
+    withBrokerAs("rollout", args, async (broker) => {
+      onConnected();
+      const outcome = await run.run(fleetSubject(broker, run.rollout));
+      printResult(args, outcome, describeOutcome(outcome));
+      return exitCodeOf(outcome);
+    }),
+  );
+}
+
+export function exitCodeOf({ isUndone, sites }: Outcome): number {
+  if (isUndone) return EXIT_CODE.failed;
+  return sitesAt(sites, "failed", "incomplete", "waiting", "excluded").length > 0
+    ? EXIT_CODE.degraded
+    : EXIT_CODE.done;
+}
+
+/** Repeats `attempt` if it loses the broker, but only once it has called `onConnected`. An address that never worked is more likely a typo. */
+export async function reconnecting<T>(attempt: (onConnected: () => void) => Promise<T>): Promise<T> {
   let unconfirmed = 0;
-  // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
     try {
-      return await withBrokerAs("rollout", args, async (broker) => {
+      return await attempt(() => {
         retries = RETRIES_MAX;
-        const { isUndone, sites } = await run.run(broker).finally(() => showProgress(""));
-        printResult(args, { isUndone, sites }, describeOutcome({ isUndone, sites }));
-        if (isUndone) return EXIT_CODE.failed;
-        return sitesAt(sites, "failed", "incomplete", "waiting", "excluded").length > 0
-          ? EXIT_CODE.degraded
-          : EXIT_CODE.done;
       });
     } catch (error) {
+      showProgress("");
       const isUnconfirmed = isTrivetError(error, "publish-unconfirmed") && ++unconfirmed < PUBLISH_ATTEMPTS;
       if (retries === 0 || !(isUnconfirmed || isTrivetError(error, "broker-unreachable"))) throw error;
       log(`${messageOf(error)} Retrying.`);
@@ -351,7 +350,7 @@ export async function rollOut(args: ParsedArguments, path = args.operand): Promi
   }
 }
 
-function describeOutcome({ isUndone, sites }: Outcome): string {
+export function describeOutcome({ isUndone, sites }: Outcome): string {
   const progress = describeProgress(sites);
   if (isUndone) return `The rollout failed and is being rolled back. State of the undo: ${progress}`;
   if (sites.some(({ stage }) => stage !== "good"))
@@ -371,7 +370,7 @@ export async function undo(args: ParsedArguments): Promise<number> {
     );
   const run = loadRun(only, args);
   return withBroker(args, async (broker) => {
-    const { isUndone, sites } = await run.undo(broker);
+    const { isUndone, sites } = await run.undo(fleetSubject(broker, run.rollout));
     const text = `Restored the previous document on the broker: ${describeProgress(sites)}`;
     printResult(args, { isUndone, sites }, text);
     if (sitesAt(sites, "failed", "applying").length > 0) return EXIT_CODE.failed;
@@ -388,17 +387,21 @@ function loadRun(path: string, args: ParsedArguments): RolloutRun {
   const fleet = knownFleet();
   if (rollout.fleet !== fleet.fleet)
     throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is for ${fleet.fleet}`);
-  return new RolloutRun({ ...parseRunFlags(args, fleet), rollout, statePath: `${path}.sites` });
+  return new RolloutRun({
+    ...parseRunFlags(args, parseSitesFlag(args, "skip", fleet)),
+    rollout,
+    statePath: `${path}.sites`,
+  });
 }
 
 /** Throws a `UsageError` if a flag is invalid. */
 export function parseRunFlags(
   args: ParsedArguments,
-  fleet: Fleet,
+  skipped: readonly string[],
 ): Omit<RunOptions, "rollout" | "statePath"> {
   const soakMs = SOAK.readMs(args);
   const deadlineMs = DEADLINE.readMs(args);
   const stopAt = Number(args.text("stop-at") ?? "2");
   if (!(stopAt >= 0 && stopAt <= 100)) throw new UsageError("--stop-at must be a percentage from 0 to 100");
-  return { soakMs, deadlineMs, stopAt, skipped: parseSitesFlag(args, "skip", fleet) };
+  return { soakMs, deadlineMs, stopAt, skipped };
 }

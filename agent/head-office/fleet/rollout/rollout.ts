@@ -80,16 +80,8 @@ export function prepareRollout({
       tokens: { ...nullsFor(before.tokens), ...after.tokens },
     }),
   };
-  const first = pilots.length === 0 ? [] : [{ site: pilots }];
-  const everyone = { label: "all sites", for: [] };
-  const groups: readonly { readonly label: string; readonly for: readonly JsonObject[] }[] = [
-    ...(first.length === 0 ? [] : [{ label: `pilots ${pilots.join(", ")}`, for: first }]),
-    ...shares
-      .filter((share) => share < 100)
-      .map((share) => ({ label: `${share} %`, for: [...first, { share }] })),
-    everyone,
-  ];
-  const sign = (group: (typeof groups)[number], nth: number, content: FleetDocument): RolloutStep => {
+  const groups = groupsOf(pilots, shares);
+  const sign = (group: Group, nth: number, content: FleetDocument): RolloutStep => {
     const document = signDocument({ ...content, version: version + nth }, [key]).toString("base64");
     return { ...group, version: version + nth, document };
   };
@@ -108,8 +100,25 @@ export function prepareRollout({
     );
   });
   const software = Object.fromEntries(changed.map((name) => [name, newVersions(name, before, after)]));
-  const undo = sign(everyone, steps.length, undone);
+  const undo = sign(EVERYONE, steps.length, undone);
   return { fleet: before.fleet, base: before.version, software, steps, undo };
+}
+
+/** The sites of one step. */
+export type Group = Pick<RolloutStep, "label" | "for">;
+
+const EVERYONE: Group = { label: "all sites", for: [] };
+
+/** Each group includes the earlier ones, and the last has all sites. */
+export function groupsOf(pilots: readonly string[], shares: readonly number[]): readonly Group[] {
+  const first = pilots.length === 0 ? [] : [{ site: pilots }];
+  return [
+    ...(first.length === 0 ? [] : [{ label: `pilots ${pilots.join(", ")}`, for: first }]),
+    ...shares
+      .filter((share) => share < 100)
+      .map((share) => ({ label: `${share} %`, for: [...first, { share }] })),
+    EVERYONE,
+  ];
 }
 
 /** Returns the step that reaches all sites. */

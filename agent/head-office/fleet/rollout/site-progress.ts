@@ -59,7 +59,11 @@ function findHarm(
 ): readonly ReportedProblem[] {
   const isExcused = ({ id }: ReportedProblem): boolean =>
     // Anyone on the site's network can send messages with another key, and must not be able to undo a rollout that way.
-    id === "nodes-use-different-keys" || (id === "head-office-is-behind" && unsentSince < version);
+    id === "nodes-use-different-keys" ||
+    // These are the business of an app's own rollout.
+    id === "a-release-has-failed" ||
+    id === "a-release-is-waiting" ||
+    (id === "head-office-is-behind" && unsentSince < version);
   return problems.filter(
     (problem) => needsAttention(problem) && !isAboutChange(problem) && !isExcused(problem),
   );

@@ -187,13 +187,15 @@ const PLACES = {
   ),
 };
 
+export const CONDITIONS = objectWithRest(PLACES, ONE_OR_MORE);
+
 /** An unknown field is a fault here, because a site that ignored it might apply the rule where it should not. */
 const RULE = v.pipe(
   v.strictObject(
     {
       for: required(
         "The conditions, all of which must match. Any other name is that of a site's label.",
-        objectWithRest(PLACES, ONE_OR_MORE),
+        CONDITIONS,
       ),
       set: required("The values for the selected sites or boxes.", DESIRED_CONFIG),
     },

@@ -4,6 +4,7 @@ import { NAME, object, type Parsed, parse, text } from "../../../core/config/sch
 import { parseCertificates } from "../../../core/tls/server-trust.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import { parseSealingKeys } from "../../apps/format/sealing.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { parseSigningKey, parseTrustedKey } from "../signature.ts";
 import { followSuccessions } from "../succession.ts";
@@ -44,6 +45,8 @@ const ENROLMENT = object({
   grantKey: v.exactOptional(PUBLIC_KEY),
   /** The successions of the grant key. `parseEnrolment` follows them. */
   successions: v.exactOptional(v.array(v.string())),
+  /** The fleet's sealing keys at the time of the enrolment. They decrypt the apps' secrets. */
+  sealingKeys: v.exactOptional(converted("Ed25519 private keys in PEM format", parseSealingKeys)),
   /** The signed `Order` to replace the site's earlier credentials with these. */
   order: v.exactOptional(v.string()),
   /** A random id that each `join` adds. A new id forces a reconnect, and `NodeFleetStatus.tried` uses it to identify that attempt. */

@@ -29,6 +29,7 @@ export interface NodeFleetStatus extends DataStatus, AccessStatus {
   /** The etag of the documents that the node has applied, or null if there are none. */
   readonly etag: string | null;
   readonly problems: readonly Problem[];
+  readonly architecture?: string;
   /** True if the node can reach the broker. */
   readonly isLinked: boolean;
   /** The `Enrolment.joinId` with which the node last tried to connect to the broker. */
@@ -37,6 +38,8 @@ export interface NodeFleetStatus extends DataStatus, AccessStatus {
   readonly linkFault?: string;
   /** The id of the node that should hold the uplink, the site's connection to the fleet's broker. Only the node that chooses sets this. */
   readonly holder: string | null;
+  /** See `AppsLink.presence`. Absent if the fleet has no apps. */
+  readonly apps?: object;
 }
 
 export interface SiteHealth extends Pick<FleetReport, "boxes"> {
@@ -65,9 +68,9 @@ export function shortId(id: string): string {
   return id.slice(0, 8);
 }
 
-/** Identifies a document by its content. */
-export function hashDocument(content: Uint8Array): string {
-  return createHash("sha256").update(content).digest("hex").slice(0, 16);
+/** Identifies a document by its content. The default number of hex digits is too small to resist a forger. */
+export function hashDocument(content: Uint8Array, digits = 16): string {
+  return createHash("sha256").update(content).digest("hex").slice(0, digits);
 }
 
 const NOT_MOVED = "the site will switch once the new broker delivers a document";
@@ -113,6 +116,7 @@ export function buildReport(input: {
   readonly changes: readonly Problem[];
   /** Null if the site has never been asked to install anything. */
   readonly updates: SoftwareReport | null;
+  readonly apps?: FleetReport["apps"];
 }): FleetReport {
   const { site, atS: at, etag, trusts, documents, health, updates } = input;
   const { voters, tolerates, agent, statuses } = health;
@@ -153,6 +157,8 @@ export function buildReport(input: {
     agent,
     software: updates?.software ?? {},
     ...(updates?.patchedAt && { patchedAt: updates.patchedAt }),
+    ...(input.apps && { apps: input.apps }),
+    architectures: [...new Set(all.flatMap((status) => status?.architecture ?? []))].sort(),
     failed,
     ...highest(all, "backupAt"),
     ...highest(all, "unsentSince"),

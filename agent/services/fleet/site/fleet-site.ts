@@ -5,7 +5,7 @@ import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
 import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
 import type { AccessTokens } from "../../../core/security/access-tokens.ts";
 import type { Problem } from "../../../core/status/problems.ts";
-import type { Task } from "../../../platform/async/scope.ts";
+import type { Scope, Task } from "../../../platform/async/scope.ts";
 import { pause } from "../../../platform/clock.ts";
 import { type JsonObject, parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { invariant } from "../../../platform/invariant.ts";
@@ -35,10 +35,11 @@ import {
   storeApps,
   writeAppFiles,
 } from "./apps.ts";
+import type { AppMessage, AppsLink } from "./apps-link.ts";
 import { changeProblem } from "./change-problems.ts";
 import { Cure, type CureOptions } from "./cure.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
-import { ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
+import { CATALOG, ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
 import {
   assessSiteHealth,
   buildReport,
@@ -93,6 +94,8 @@ export interface FleetSiteOptions
   readonly overridden?: () => ReadonlyMap<string, string>;
   /** The directory for the apps' configuration files, or null to keep the configuration only in the store. */
   readonly appDirectory: string | null;
+  /** Loads the code for apps. It is called once the fleet has any. */
+  readonly loadApps?: (scope: Scope) => Promise<AppsLink>;
 }
 
 /**
@@ -102,6 +105,9 @@ export interface FleetSiteOptions
 export class FleetSite {
   /** The topic filters that select the messages to send to head office. */
   sentTopics: readonly string[] = [];
+  /** Null until the fleet has apps. */
+  apps: AppsLink | null = null;
+  #loadingApps: Promise<AppsLink> | undefined;
   readonly #options: FleetSiteOptions;
   readonly #mirror: ObjectMirror<{ readonly body: Uint8Array; readonly revision: number }>;
   #known: StoredFleet | null = null;
@@ -161,6 +167,7 @@ export class FleetSite {
     const backupAt = Math.floor(this.#options.backupMs() / 1_000);
     const problems = [
       ...link.problems,
+      ...(this.apps?.refusals ?? []),
       ...(this.#fault
         ? [{ ...changeProblem("a-change-has-failed", "settings", this.#fault, node), digest }]
         : []),
@@ -174,6 +181,8 @@ export class FleetSite {
     return {
       ...link,
       ...(backupAt > 0 && { backupAt }),
+      ...(this.apps && { apps: this.apps.presence }),
+      architecture: ARCHITECTURE,
       etag: this.#applied,
       problems,
       remoteAccess: this.#options.remoteAccess,
@@ -190,6 +199,7 @@ export class FleetSite {
     return [
       ...findFleetProblems({ documents: known.documents, statuses: health.statuses, isMoving }),
       ...findAppProblems(this.#appHealth, () => desiredApps(known), this.#outdatedHealth),
+      ...(this.apps?.problems ?? []),
     ];
   }
 
@@ -215,6 +225,7 @@ export class FleetSite {
       health,
       changes: [...updates.problems(), ...this.problems],
       updates: updates.status(),
+      apps: this.apps?.running,
     });
   }
 
@@ -267,6 +278,7 @@ export class FleetSite {
       void this.#joinByFile(siteFile);
     if (this.#isLeader) this.#storingApps.wake();
     else this.#appsStored = null;
+    this.#informApps();
     const [known, { lent }] = [this.#known, this.#cure];
     this.#link.reconcile(health, known && lent ? { ...known, enrolment: lent } : known, isStray);
     const digests = [...health.statuses].flatMap(([id, status]) =>
@@ -277,6 +289,38 @@ export class FleetSite {
 
   onFrame(frame: Buffer, mayOpen: boolean): void {
     this.#tunnels.onMessage(frame, mayOpen);
+  }
+
+  onAppMessage(message: AppMessage): void {
+    this.#withApps((apps) => apps.onMessage(message));
+  }
+
+  #withApps(use: (apps: AppsLink) => void): void {
+    const { loadApps, scope } = this.#options;
+    this.#loadingApps ??= loadApps?.(scope.child()).then((apps) => {
+      this.apps = apps;
+      apps.onChanged(() => this.#link.publishAppReports());
+      this.#informApps();
+      return apps;
+    });
+    if (this.#loadingApps) scope.spawn(this.#loadingApps.then(use));
+  }
+
+  #informApps(): void {
+    const [known, catalog] = [this.#known, this.#mirror.all?.get(CATALOG)?.body];
+    if (catalog !== undefined && this.#loadingApps === undefined) this.#withApps(() => undefined);
+    if (known === null || this.#mirror.all === null) return;
+    const others = [...(this.#health?.statuses ?? [])].filter(([nodeId]) => nodeId !== this.#options.nodeId);
+    const peers = new Map(
+      others.flatMap(([nodeId, status]) => (status?.apps ? [[nodeId, status.apps] as const] : [])),
+    );
+    this.apps?.follow({
+      enrolment: known.enrolment,
+      documents: documentContents(known),
+      etag: known.etag,
+      catalog,
+      peers,
+    });
   }
 
   /** Takes a list of revoked grants from the broker, which is untrusted. */
@@ -376,6 +420,7 @@ export class FleetSite {
       const before = this.#known;
       const known = this.readStore();
       this.#known = known;
+      this.#informApps();
       if (before?.etag !== known?.etag) this.#fault = null;
       // The tokens come first, so that a token is revoked even if the rest of the documents cannot be applied.
       if (this.#mirror.all !== null) defineTokens(known === null ? [] : desiredTokens(known));

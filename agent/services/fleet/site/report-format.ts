@@ -74,6 +74,10 @@ const REPORT = object({
   failed: COUNT,
   /** The installed version of each piece of software, by name: for example `0.4`, or `0.3, 0.4` while the boxes have different versions. */
   software: byName(WORD),
+  /** The number of the release that each app runs. Left out if the fleet has no apps. */
+  apps: v.exactOptional(byName(COUNT)),
+  /** Those of the reachable boxes, as Debian names them. */
+  architectures: v.exactOptional(v.pipe(v.array(WORD), v.maxLength(BOXES_MAX))),
   /**
    * By the name of each reachable box that has been patched: when the last patch rollout that it has passed began, by head office's clock.
    * The box has the security updates that were published until then. Left out if there is no such box.

@@ -15,6 +15,7 @@ import {
   documentContents,
   type StoredFleet,
 } from "./admission.ts";
+import type { AppMessage, AppsLink } from "./apps-link.ts";
 import { changeProblem } from "./change-problems.ts";
 import { DataSender } from "./data-sender.ts";
 import type { Enrolment } from "./enrolment.ts";
@@ -59,6 +60,9 @@ interface Site {
   /** Takes a tunnel's frame. See `TunnelServer.onMessage`. */
   onFrame(frame: Buffer, mayOpen: boolean): void;
   onRevocations(list: Buffer): void;
+  onAppMessage(message: AppMessage): void;
+  /** Null if the fleet has no apps. */
+  readonly apps: Pick<AppsLink, "reports" | "forgetOffered"> | null;
 }
 
 /**
@@ -139,6 +143,12 @@ export class SiteLink {
     if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
     else void this.drop(false);
     this.#publishReport();
+    this.publishAppReports();
+  }
+
+  publishAppReports(): void {
+    if (this.#uplink && this.#site.apps && this.#speaksForSite)
+      this.#uplink.followApps(this.#site.apps.reports);
   }
 
   /** Sends a tunnel's frame to the broker. Returns false if this node is not connected to it. */
@@ -156,6 +166,7 @@ export class SiteLink {
     this.#lastReport = "";
     this.#offered = {};
     this.#refused.clear();
+    if (uplinks[0] !== null) this.#site.apps?.forgetOffered();
     await Promise.all(uplinks.map((uplink) => uplink?.close(markOffline)));
   }
 
@@ -249,6 +260,7 @@ export class SiteLink {
       onReceipt: (receipt) => this.#sending?.sender.onReceipt(receipt),
       onFrame: (frame) => this.#site.onFrame(frame, this.#speaksForSite),
       onRevocations: (list) => this.#site.onRevocations(list),
+      onAppMessage: (message) => this.#site.onAppMessage(message),
       onRetainedReport: (bytes) => {
         const report = openReport(bytes, createPublicKey(enrolment.identity));
         if (report !== null) this.#rival.onReport(report, this.#options.clusterId() ?? "");

@@ -15,6 +15,7 @@ import {
 } from "../broker-stream.ts";
 import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
 import type { Documents } from "./admission.ts";
+import type { AppMessage } from "./apps-link.ts";
 import type { Enrolment } from "./enrolment.ts";
 
 const CONNECT_TIMEOUT_MS = 30_000;
@@ -50,7 +51,7 @@ const YIELDED = "this box has no quorum, and another box of the site seems to ho
 const [DENIED_MS, DENIED_MS_MAX] = [2 * SETTLE_MS, 600_000];
 const RESENT_NAMES = ["fleet", "site", "revoked"] as const;
 
-/** Returns a site's topics. To suit cloud brokers, no topic has more than 6 slashes, and sites subscribe without wildcards. */
+/** Returns a site's topics. To suit cloud brokers, no topic has more than 7 slashes, and sites subscribe without wildcards. */
 export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
   const root = `trivet/1/fleet/${fleet}`;
   return {
@@ -71,6 +72,13 @@ export function fleetTopics({ fleet, site }: Pick<Enrolment, "fleet" | "site">) 
     tunnelOut: `${root}/site/${site}/tunnel-out`,
     /** Retains the signed list of revoked grants. */
     revoked: `${root}/revoked`,
+    /** Retains the catalog of apps. */
+    catalog: `${root}/apps`,
+    /** Retains the sealing keys, if they have changed since the site was enrolled. */
+    sealingKeys: `${root}/site/${site}/sealing-keys`,
+    /** With an app's name after them, these retain that app's document, and the site's report about it. */
+    app: `${root}/app/`,
+    appReport: `${root}/site/${site}/app/`,
     /** The operator's client sends itself a message on this topic, to find out when all earlier messages have arrived. */
     echo: `${root}/echo`,
   } as const;
@@ -88,6 +96,8 @@ export const SITE_READS = [
   "receipt",
   "tunnelIn",
   "revoked",
+  "catalog",
+  "sealingKeys",
 ] as const;
 
 /** A signed message that head office sends again. `name` is the topic in `fleetTopics` that should have delivered it. */
@@ -130,6 +140,7 @@ interface UplinkOptions extends Context {
   readonly onReceipt?: (receipt: Buffer) => void;
   readonly onFrame?: (frame: Buffer) => void;
   readonly onRevocations?: (list: Buffer) => void;
+  readonly onAppMessage?: (message: AppMessage) => void;
   /** Called after a reconnect with the report that the broker has retained, but only if it had accepted one from this uplink before. */
   readonly onRetainedReport?: (report: Buffer) => void;
   /** Returns the state of this box's side of the site. By default, that is `whole`. */
@@ -156,6 +167,8 @@ export class Uplink {
   #isReaching = false;
   #documents: Documents = {};
   #report: Uint8Array | null = null;
+  /** The site's latest report about each app. The uplink subscribes to the documents of these apps. */
+  readonly #appReports = new Map<string, Buffer>();
   /** True once the broker has acknowledged a report. */
   #hasReported = false;
   /** Takes the first message on `status` after subscribing. Null once that has arrived. */
@@ -209,6 +222,21 @@ export class Uplink {
   publishReport(report: Uint8Array): void {
     this.#report = report;
     if (this.isConnected) this.#publishRetained("status", report);
+  }
+
+  /** Follows these apps, and publishes each report that is not the same object as before, now or after connecting. */
+  followApps(reports: ReadonlyMap<string, Buffer>): void {
+    const client = this.isConnected && !this.#scope.isClosed ? this.#client : null;
+    const added = [...reports.keys()].filter((app) => !this.#appReports.has(app));
+    if (client)
+      this.#subscribeTo(
+        client,
+        added.map((app) => this.#topics.app + app),
+      ).catch((error: unknown) => this.#onDenied(client, describeRefusal(error)));
+    for (const [app, report] of reports) {
+      if (client && this.#appReports.get(app) !== report) this.#publishRetained("appReport", report, app);
+      this.#appReports.set(app, report);
+    }
   }
 
   /** Publishes with QoS 0, so that the broker needs no queue. The packet is dropped if there is no connection. */
@@ -317,20 +345,17 @@ export class Uplink {
       client.unsubscribe(this.#topics.status, () => undefined);
       if (hadReported) this.#options.onRetainedReport?.(report);
     };
-    // QoS 1 would add nothing in a clean session, and on NATS it needs a replicated consumer per topic, which fails while a node is down.
-    const packets = inParts(
-      SITE_READS.map((name) => this.#topics[name]),
-      TOPICS_PER_PACKET,
-    );
-    Promise.all(packets.map((topics) => client.subscribeAsync([...topics], { qos: 0 }))).then(
+    const apps = [...this.#appReports.keys()].map((app) => this.#topics.app + app);
+    this.#subscribeTo(client, [...SITE_READS.map((name) => this.#topics[name]), ...apps]).then(
       () => this.#options.onSubscribed?.(),
       (error: unknown) => {
         isRefused = true;
-        this.#onDenied(client, `the broker has refused a subscription: check its ACL (${messageOf(error)})`);
+        this.#onDenied(client, describeRefusal(error));
       },
     );
     this.#publishRetained("online", "online");
     if (this.#report !== null) this.#publishRetained("status", this.#report);
+    for (const [app, report] of this.#appReports) this.#publishRetained("appReport", report, app);
     this.#hasEcho = false;
     this.#settling.set(SETTLE_MS, () => {
       if (!this.#hasEcho) this.#onDenied(client, "the broker's ACL does not allow this site to publish");
@@ -338,6 +363,13 @@ export class Uplink {
       this.#losses = 0;
       this.#deliverDocuments();
     });
+  }
+
+  #subscribeTo(client: BrokerClient, topics: readonly string[]): Promise<unknown> {
+    // QoS 1 would add nothing in a clean session, and on NATS it needs a replicated consumer per topic, which fails while a node is down.
+    return Promise.all(
+      inParts(topics, TOPICS_PER_PACKET).map((some) => client.subscribeAsync([...some], { qos: 0 })),
+    );
   }
 
   /** Records a denial and schedules a retry, since the broker does not notify the site when the ACL is fixed. */
@@ -374,6 +406,13 @@ export class Uplink {
     else if (topic === receipt) this.#options.onReceipt?.(payload);
     else if (topic === tunnelIn) this.#options.onFrame?.(payload);
     else if (topic === revoked) this.#options.onRevocations?.(payload);
+    else if (payload.length > 0) this.#onAppMessage(topic, Buffer.from(payload));
+  }
+
+  #onAppMessage(topic: string, bytes: Buffer): void {
+    const kind = (["catalog", "sealingKeys"] as const).find((each) => topic === this.#topics[each]);
+    const app = [...this.#appReports.keys()].find((each) => topic === this.#topics.app + each) ?? "";
+    if (kind || app) this.#options.onAppMessage?.({ kind: kind ?? "document", app, bytes });
   }
 
   #deliverDocuments(): void {
@@ -383,12 +422,16 @@ export class Uplink {
   }
 
   /** Publishes a retained message. Errors are ignored, since the message is sent again after reconnecting. */
-  #publishRetained(where: "online" | "status", payload: string | Uint8Array): void {
+  #publishRetained(where: "online" | "status" | "appReport", payload: string | Uint8Array, app = ""): void {
     const options = { qos: 1, retain: true } as const;
-    this.#client?.publish(this.#topics[where], Buffer.from(payload), options, (error) => {
+    this.#client?.publish(this.#topics[where] + app, Buffer.from(payload), options, (error) => {
       this.#hasReported ||= where === "status" && !error;
     });
   }
+}
+
+function describeRefusal(error: unknown): string {
+  return `the broker has refused a subscription: check its ACL (${messageOf(error)})`;
 }
 
 const DAY_MS = 86_400_000;

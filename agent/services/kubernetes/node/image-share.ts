@@ -16,7 +16,7 @@ import type { LocalNode } from "./local-node.ts";
 import type { LoopContext } from "./reconciler.ts";
 
 /**
- * Distributes images between boxes before they are needed. Each box offers the images of its archives and pods by listing them in the
+ * Distributes images between boxes before they are needed. Each box offers the images of its archives, apps and pods by listing them in the
  * replicated store. Each box fetches the offered images that it lacks, one at a time, and keeps them while any box offers them.
  *
  * A transfer contains only the layers that the receiver lacks, and is streamed without a temporary file. containerd checks each digest.
@@ -74,7 +74,11 @@ export class ImageShare {
   readonly #options: ImageShareOptions;
   readonly #offers: ObjectMirror<readonly Image[]>;
   readonly #transfers: Transfers<ImageRequest>;
+  /** False until `holds` can be trusted. */
+  isListed = false;
   #held: readonly Image[] = [];
+  /** The names of the images of the site's apps. */
+  #wanted: readonly string[] = [];
   /** The names of the images that other boxes offer. */
   #kept: readonly string[] = [];
   /** When a pod on this box last used each image, by image name. */
@@ -123,6 +127,23 @@ export class ImageShare {
       );
   }
 
+  /** Keeps and offers the images with these names, although no pod may use them. */
+  want(names: readonly string[]): void {
+    if (names.join() !== this.#wanted.join()) this.#options.onChange();
+    this.#wanted = names;
+  }
+
+  holds(name: string): boolean {
+    return this.#held.some((image) => image.name === name);
+  }
+
+  /** Imports an OCI image layout. Rejects as `callHost` does. */
+  async receive(layout: Readable): Promise<void> {
+    await callHost("receive-image", layout);
+    await this.#list();
+    this.#options.onChange();
+  }
+
   /**
    * Imports, offers and fetches images. `archives` identifies this box's archive files, and is null while they are changing. `boxes` has
    * the node ids of all boxes in the roster, and `reachable` only the reachable ones.
@@ -147,8 +168,8 @@ export class ImageShare {
     const offered = boxes.flatMap((each) => (each === nodeId ? [] : (all.get(each) ?? [])));
     for (const name of pods.flatMap(({ images }) => images)) this.#usedMs.set(name, nowMs);
     for (const [name, ms] of this.#usedMs) if (nowMs > ms + LINGER_MS) this.#usedMs.delete(name);
-    const inUse = [...this.#usedMs.keys()].sort();
-    this.#kept = [...new Set(offered.map(({ name }) => name))].sort();
+    const inUse = [...this.#wanted, ...[...this.#usedMs.keys()].sort()];
+    this.#kept = [...new Set([...this.#wanted, ...offered.map(({ name }) => name)])].sort();
     const causes = [this.#imports, this.#archiveChanges, inUse, this.#kept];
     const isListed = reconciler.ensure("list the images", causes, () => this.#list()) === "done";
     const own = this.#held
@@ -185,6 +206,7 @@ export class ImageShare {
 
   async #list(): Promise<void> {
     this.#held = await callHost("keep-images", this.#kept);
+    this.isListed = true;
   }
 
   #has(name: string, digest: string): boolean {
@@ -220,8 +242,7 @@ export class ImageShare {
     const chunks = await this.#transfers.fetch(source, { name, digest, omitted });
     const { clock, logger } = this.#options;
     try {
-      await callHost("receive-image", Readable.from(chunks, { objectMode: false }));
-      await this.#list();
+      await this.receive(Readable.from(chunks, { objectMode: false }));
       if (!this.#has(name, digest))
         throw new TrivetError("failed", "the received image does not match the requested digest.");
     } catch (error) {

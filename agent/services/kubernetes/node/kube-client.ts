@@ -27,6 +27,7 @@ export interface KubeObject {
     readonly managedFields?: readonly { readonly fieldsV1?: { readonly "f:spec"?: object } }[];
     readonly ownerReferences?: readonly {
       readonly kind: string;
+      readonly name?: string;
       readonly uid?: string;
       readonly controller?: boolean;
     }[];
@@ -92,10 +93,21 @@ const CODES: Readonly<Record<number, ErrorCode>> = {
 /** Requests reject with `not-found`, `conflict`, `invalid-object` or `kubernetes-api`. */
 export class KubeClient {
   readonly #agent: Agent;
-  readonly #closing = new AbortController();
+  #closing = new AbortController();
+  #headers = {};
 
-  constructor(root: string, user: CertificatePair) {
-    this.#agent = new Agent({ ca: root, ...user, keepAlive: true, maxFreeSockets: 1 });
+  /** `user` is a certificate that `root` has signed, or the connections of another client. */
+  constructor(root: string, user: CertificatePair | Agent) {
+    this.#agent =
+      user instanceof Agent ? user : new Agent({ ca: root, ...user, keepAlive: true, maxFreeSockets: 1 });
+  }
+
+  /** Returns a client whose requests have only the rights of `user`. It shares this client's connections, and closes with it. */
+  impersonating(user: string): KubeClient {
+    const client = new KubeClient("", this.#agent);
+    client.#closing = this.#closing;
+    client.#headers = { "impersonate-user": user };
+    return client;
   }
 
   /** Aborted by `close`. */
@@ -163,7 +175,7 @@ export class KubeClient {
     this.signal.throwIfAborted();
     const json = body === undefined ? "" : JSON.stringify(body);
     // Without an explicit Content-Length, Node sends the body of a DELETE with no framing header.
-    const headers = { ...target.headers, "content-length": Buffer.byteLength(json) };
+    const headers = { ...target.headers, ...this.#headers, "content-length": Buffer.byteLength(json) };
     const options = { host: "127.0.0.1", port: PORTS.api, ...target, headers };
     const sent = request({ ...options, agent: this.#agent });
     const timer = setTimeout(() => sent.destroy(new Error(`timed out after ${timeoutMs} ms`)), timeoutMs);

@@ -258,6 +258,10 @@ export class KubernetesBox implements Service {
     return socket;
   }
 
+  get images(): ImageShare {
+    return this.#images;
+  }
+
   /** The client for this box's API server, while this box runs the controllers. Otherwise null. */
   get controlling(): KubeClient | null {
     return this.#state.hasControllers ? this.client : null;

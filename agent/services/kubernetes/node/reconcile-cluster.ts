@@ -47,6 +47,7 @@ export function reconcileCluster(cluster: Cluster): void {
     ...workloadPolicy(spec.reservedPorts),
     ...nodePortPolicy(spec.reservedPorts),
     ...API_SERVICE_POLICY,
+    ...TEAM_POLICY,
     ...localServices(spec.ranges, Object.values(roster.boxes)),
     trustedAuthorities(installation.certificates),
   ];
@@ -255,10 +256,52 @@ const API_SERVICE_POLICY = policy(
   },
 );
 
+/**
+ * Keeps a team's app from what all namespaces share, which RBAC does not cover. It judges every request in the team's namespace, because the
+ * app's own pods may have rights there too. `AppObjects` labels that namespace, and puts a pattern of its host names on it.
+ */
+const TEAM_POLICY = policy(
+  "trivet-teams",
+  {
+    apiGroups: ["", "networking.k8s.io"],
+    operations: ["CREATE", "UPDATE"],
+    resources: ["ingresses", "services", "persistentvolumeclaims"],
+  },
+  {
+    matchConditions: [NOT_DELETED],
+    variables: [
+      { name: "spec", expression: "dyn(object).spec" },
+      {
+        name: "hosts",
+        expression: "namespaceObject.metadata.?annotations[?'trivet.local/hosts'].orValue('^$')",
+      },
+    ],
+    validations: [
+      {
+        expression: [
+          "!has(variables.spec.defaultBackend)",
+          "variables.spec.?rules.orValue([]).all(r, has(r.host) && r.host.matches(variables.hosts))",
+          "variables.spec.?tls.orValue([]).all(t, t.?hosts.orValue([]).all(h, h.matches(variables.hosts)))",
+        ].join(" && "),
+        message: "Each rule of a team's Ingress needs a host that its key allows. See trivet app key --host.",
+      },
+      {
+        expression: "!has(variables.spec.externalIPs) || size(variables.spec.externalIPs) == 0",
+        message: "A team's Service cannot have externalIPs, which could divert the traffic of other apps.",
+      },
+      {
+        expression: "request.operation != 'CREATE' || !has(variables.spec.volumeName)",
+        message: "A team's claim cannot name its volume, which could be another app's.",
+      },
+    ],
+  },
+  { namespaceSelector: { matchExpressions: [{ key: "trivet.local/team", operator: "Exists" }] } },
+);
+
 /** Returns an admission policy for the requests that match `rule`, and the binding that enforces it. */
-function policy(name: string, rule: object, spec: object): readonly Manifest[] {
+function policy(name: string, rule: object, spec: object, scope: object = {}): readonly Manifest[] {
   const apiVersion = "admissionregistration.k8s.io/v1";
-  const matchConstraints = { resourceRules: [{ apiVersions: ["v1"], ...rule }] };
+  const matchConstraints = { resourceRules: [{ apiVersions: ["v1"], ...rule }], ...scope };
   return [
     { ...head(apiVersion, "ValidatingAdmissionPolicy", name), spec: { matchConstraints, ...spec } },
     {

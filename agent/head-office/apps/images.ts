@@ -1,0 +1,200 @@
+import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join, resolve } from "node:path";
+import { UsageError } from "../../cli/command.ts";
+import { isJsonObject } from "../../platform/encoding/codec.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
+import { hasPlaceholder } from "../../services/apps/format/placeholders.ts";
+import { type Blob, describeBlob, type ReleaseImage } from "../../services/apps/format/release.ts";
+import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import { CACHE } from "./shipper.ts";
+import { runTool } from "./source.ts";
+
+/** skopeo keeps all blobs here, so it does not download an unchanged layer again. */
+const BLOBS = join(CACHE, "blobs");
+/** Each box builds the images under this name itself. */
+const OWN_IMAGES = "trivet.local/";
+const PLATFORMS: Readonly<Record<string, { readonly architecture: string; readonly variant?: string }>> = {
+  armhf: { architecture: "arm", variant: "v7" },
+};
+const REFERENCE = /^([a-z0-9][a-zA-Z0-9.:/_-]*?)(?::(\w[\w.-]*))?(?:@(sha256:[0-9a-f]{64}))?$/;
+
+interface Descriptor {
+  readonly mediaType: string;
+  readonly digest: string;
+  readonly size: number;
+  readonly annotations?: Readonly<Record<string, string>>;
+}
+
+/** An image in a local archive. `source` is its name for skopeo. */
+interface Archived {
+  readonly names: readonly string[];
+  readonly source: string;
+}
+
+export function pathOfBlob({ sha256 }: Blob): string {
+  return join(BLOBS, "sha256", sha256);
+}
+
+/**
+ * Copies the objects' images into the cache, from the `archives` or else from their registries. Resolves with the images, and with the
+ * objects in which each is pinned by its digest. Rejects with a `UsageError` if an image cannot be found for one of the `architectures`.
+ */
+export async function pinImages(
+  objects: readonly Manifest[],
+  archives: readonly string[],
+  architectures: readonly string[],
+): Promise<{ readonly objects: readonly Manifest[]; readonly images: readonly ReleaseImage[] }> {
+  const references = new Set<string>();
+  mapImages(objects, (reference) => references.add(reference) && reference);
+  const archived = (await Promise.all(archives.map(listArchive))).flat();
+  const images = new Map<string, ReleaseImage>();
+  for (const reference of references)
+    images.set(reference, await copyImage(reference, archived, architectures));
+  const used = [...references].map((reference) => normalize(reference).name);
+  const stray = archives.find(
+    (path) =>
+      !archived.some(
+        ({ source, names }) => source.includes(resolve(path)) && names.some((name) => used.includes(name)),
+      ),
+  );
+  if (stray !== undefined)
+    throw new UsageError(`No pod uses an image from ${stray}. Check the names and tags`);
+  // The tag stays for people to read. Kubernetes ignores it beside a digest.
+  const pin = (reference: string) =>
+    `${reference.replace(/@.*/, "")}@sha256:${images.get(reference)?.index.sha256}`;
+  return { objects: mapImages(objects, pin) as readonly Manifest[], images: [...images.values()] };
+}
+
+/** Replaces the images of containers and of image volumes, in objects of any kind. The result never pulls an image that the box has. */
+function mapImages(json: unknown, map: (reference: string) => string, field = ""): unknown {
+  if (Array.isArray(json)) return json.map((item) => mapImages(item, map, field));
+  if (!isJsonObject(json)) return json;
+  const mapped = Object.fromEntries(
+    Object.entries(json).map(([name, member]) => [name, mapImages(member, map, name)]),
+  );
+  const [key, policy] = field === "image" ? ["reference", "pullPolicy"] : ["image", "imagePullPolicy"];
+  const reference = /^(?:containers|initContainers|image)$/.test(field) ? json[key] : null;
+  if (typeof reference !== "string" || reference.startsWith(OWN_IMAGES)) return mapped;
+  return { ...mapped, [key]: map(reference), [policy]: "IfNotPresent" };
+}
+
+/** Returns the full name as Docker spells it. A digest overrides a tag. */
+function normalize(reference: string): { readonly repository: string; readonly name: string } {
+  const [, short, tag = "latest", digest] = REFERENCE.exec(reference) ?? [];
+  if (short === undefined) {
+    const why = hasPlaceholder(reference)
+      ? "all sites get the same images, so it cannot have a placeholder"
+      : "it is malformed";
+    throw new UsageError(`Cannot use the image name ${JSON.stringify(reference)}: ${why}`);
+  }
+  const full = /^(?:localhost|[^/]*[.:][^/]*)\//.test(short) ? short : `docker.io/${short}`;
+  const repository = full.replace(/^(?:index\.)?docker\.io\/(?=[^/]+$)/, "docker.io/library/");
+  return { repository, name: digest ? `${repository}@${digest}` : `${repository}:${tag}` };
+}
+
+/** Lists the images in a file from `docker save`, `podman save` or `skopeo copy`. */
+async function listArchive(relative: string): Promise<readonly Archived[]> {
+  // GNU tar would take a relative path with a colon for one on another machine.
+  const path = resolve(relative);
+  const refuse = (why: string) =>
+    new UsageError(`${relative} is not an image archive (${why}). Create it with docker save or skopeo copy`);
+  const members = await runTool("tar", "-tf", path).catch((error: unknown) =>
+    Promise.reject(refuse(messageOf(error))),
+  );
+  const read = async (name: string) => {
+    const member = members.split(/\r?\n/).find((each) => each.replace(/^\.\//, "") === name);
+    return member === undefined ? null : JSON.parse(await runTool("tar", "-xOf", path, member));
+  };
+  const docker: readonly { readonly RepoTags?: readonly string[] }[] | null = await read("manifest.json");
+  if (docker !== null)
+    return docker.map(({ RepoTags }, nth) => ({
+      names: (RepoTags ?? []).map((tag) => normalize(tag).name),
+      source: `docker-archive:${path}:@${nth}`,
+    }));
+  const index: { readonly manifests: readonly Descriptor[] } | null = await read("index.json");
+  if (index === null) throw refuse("it has no manifest.json or index.json");
+  return index.manifests.flatMap(({ digest, annotations = {} }) => {
+    const own = annotations["org.opencontainers.image.ref.name"];
+    const given = annotations["io.containerd.image.name"] ?? own;
+    if (given === undefined) return [];
+    const { repository, name } = normalize(given);
+    return { names: [name, `${repository}@${digest}`], source: `oci-archive:${path}${own ? `:${own}` : ""}` };
+  });
+}
+
+async function copyImage(
+  reference: string,
+  archived: readonly Archived[],
+  architectures: readonly string[],
+): Promise<ReleaseImage> {
+  const { repository, name } = normalize(reference);
+  const local = archived.flatMap(({ names, source }) => (names.includes(name) ? source : []));
+  const [manifests, blobs]: [object[], Record<string, readonly Blob[]>] = [[], {}];
+  for (const arch of architectures) {
+    const platform = { ...(PLATFORMS[arch] ?? { architecture: arch }), os: "linux" };
+    const found: string[] = [];
+    for (const source of local.length > 0 ? local : [`docker://${name}`]) {
+      const copied = await copyPlatform(source, platform).catch((error: unknown) => {
+        throw new UsageError(`Cannot copy the image ${reference} for ${arch}. ${messageOf(error)}`);
+      });
+      found.push(copied.architecture);
+      if (copied.architecture !== platform.architecture) continue;
+      manifests.push({ ...copied.manifest, platform });
+      blobs[arch] = copied.blobs;
+      break;
+    }
+    if (blobs[arch] === undefined)
+      throw new UsageError(
+        `The image ${reference} is for ${found.join(" and ")}, but the fleet has ${arch} boxes. Build it for linux/${platform.architecture}`,
+      );
+  }
+  const text = JSON.stringify({
+    schemaVersion: 2,
+    mediaType: "application/vnd.oci.image.index.v1+json",
+    manifests,
+  });
+  const index = describeBlob(Buffer.from(text));
+  await writeFile(pathOfBlob(index), text);
+  return { repository, index, blobs };
+}
+
+/** skopeo picks the platform from an index, but copies a single image whatever it is for. */
+async function copyPlatform(source: string, platform: NonNullable<(typeof PLATFORMS)[string]>) {
+  const layout = await mkdtemp(join(tmpdir(), "trivet-image-"));
+  await mkdir(BLOBS, { recursive: true });
+  try {
+    const { architecture, variant } = platform;
+    const overrides = [
+      "--override-os=linux",
+      `--override-arch=${architecture}`,
+      ...(variant ? [`--override-variant=${variant}`] : []),
+    ];
+    await runTool(
+      "skopeo",
+      "copy",
+      "--quiet",
+      ...overrides,
+      "--remove-signatures",
+      `--dest-shared-blob-dir=${BLOBS}`,
+      source,
+      `oci:${layout}:image`,
+    );
+    const toBlob = ({ digest, size }: Descriptor): Blob => ({
+      sha256: digest.replace("sha256:", ""),
+      bytes: size,
+    });
+    const readJson = async (path: string) => JSON.parse(await readFile(path, "utf8"));
+    const [{ mediaType, digest, size }] = (await readJson(join(layout, "index.json"))).manifests;
+    const manifest = { mediaType, digest, size };
+    const { config, layers } = await readJson(pathOfBlob(toBlob(manifest)));
+    const own = await readJson(pathOfBlob(toBlob(config)));
+    return {
+      manifest,
+      architecture: String(own.architecture),
+      blobs: [manifest, config, ...layers].map(toBlob),
+    };
+  } finally {
+    await rm(layout, { recursive: true, force: true });
+  }
+}

@@ -1,0 +1,170 @@
+import { execFile } from "node:child_process";
+import { existsSync, readdirSync, statSync } from "node:fs";
+import { basename, join, resolve } from "node:path";
+import { isDeepStrictEqual, promisify } from "node:util";
+import { boolYaml11Tag, CORE_SCHEMA, intYaml11Tag, loadAll, mergeTag } from "js-yaml";
+import { type FlagSpec, type ParsedArguments, refuseFlags, UsageError } from "../../cli/command.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { findUnknownFields, parse } from "../../core/config/schema.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
+import { MANIFEST, SITE_VALUES, type SiteValues } from "../../services/apps/format/release.ts";
+import { isArchiveName } from "../../services/kubernetes/archives.ts";
+import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
+
+/** Parses YAML as kubectl does. Integers and booleans follow YAML 1.1, so a file mode such as 0644 is octal. Dates remain strings. */
+const SCHEMA = CORE_SCHEMA.withTags(mergeTag, intYaml11Tag, boolYaml11Tag);
+const MANIFEST_FILE = /\.(?:ya?ml|json)$/;
+const SITE_VALUES_FILE = "site-values.yaml";
+const OUTPUT_BYTES_MAX = 64 * 1024 * 1024;
+const HELM_FLAGS = ["values", "set"];
+
+export const SOURCE_FLAGS: readonly FlagSpec[] = [
+  { name: "values", placeholder: "FILE", isList: true, doc: "a values file for Helm; repeatable" },
+  { name: "set", placeholder: "KEY=VALUE", isList: true, doc: "a value for Helm; repeatable" },
+  {
+    name: "site-values",
+    placeholder: "FILE",
+    doc: `the values that differ between sites (default: ${SITE_VALUES_FILE} in the app's directory)`,
+  },
+];
+
+/** What the operands of `trivet app deploy` name. */
+export interface Source {
+  /** The app's name unless a flag gives one: the chart's, the directory's or the file's. */
+  readonly name: string;
+  readonly description: string;
+  /** The paths of image archives. */
+  readonly archives: readonly string[];
+  readonly siteValues: SiteValues;
+  /** Rejects with a `UsageError`. */
+  render(app: string, namespace: string): Promise<readonly Manifest[]>;
+}
+
+/** Rejects with a `UsageError`. */
+export async function readSource(args: ParsedArguments): Promise<Source> {
+  const absent = args.operands.find((path) => !existsSync(path));
+  if (absent !== undefined) throw new UsageError(`${absent} does not exist`);
+  const [archives, paths]: [string[], string[]] = [[], []];
+  for (const path of args.operands) {
+    const isPackedChart =
+      path.endsWith("gz") && /^[^/]+\/Chart\.yaml$/m.test(await runTool("tar", "-tzf", resolve(path)));
+    (isArchiveName(basename(path)) && !isPackedChart ? archives : paths).push(path);
+  }
+  const [first] = paths;
+  if (first === undefined)
+    throw new UsageError("An image is not enough. Also name a Helm chart, a kustomization or YAML files");
+  const has = (name: string): boolean => existsSync(join(first, name));
+  const valuesPath =
+    args.text("site-values") ?? (has(SITE_VALUES_FILE) ? join(first, SITE_VALUES_FILE) : null);
+  const name = basename(resolve(first)).replace(MANIFEST_FILE, "");
+  const common = {
+    name,
+    description: basename(resolve(first)),
+    archives,
+    siteValues: valuesPath ? readSiteValues(valuesPath) : {},
+  };
+  const isChart = has("Chart.yaml") || first.endsWith("gz");
+  const isKustomization = ["kustomization.yaml", "kustomization.yml", "Kustomization"].some(has);
+  if ((isChart || isKustomization) && paths.length > 1)
+    throw new UsageError(`${first} is a whole app, so it cannot be combined with ${paths[1]}`);
+  if (isChart) {
+    const chart = Object(parseYaml(first, await runTool("helm", "show", "chart", resolve(first)))[0]);
+    const render: Source["render"] = (app, namespace) => renderChart(resolve(first), app, namespace, args);
+    return { ...common, name: chart.name, description: `${chart.name} ${chart.version}`, render };
+  }
+  refuseFlags(args, HELM_FLAGS, "anything but a Helm chart");
+  if (isKustomization)
+    return {
+      ...common,
+      render: async () => toObjects(first, await runTool("kubectl", "kustomize", resolve(first))),
+    };
+  const files = paths
+    .flatMap(listManifestFiles)
+    .filter((path) => resolve(path) !== resolve(valuesPath ?? ""));
+  return { ...common, render: async () => files.flatMap((path) => toObjects(path, readTextFile(path))) };
+}
+
+/** Renders the chart twice. If it made up a password each time, every release would change that, and lock the app out of its own data. */
+async function renderChart(path: string, app: string, namespace: string, args: ParsedArguments) {
+  const values = HELM_FLAGS.flatMap((flag) => args.list(flag).map((value) => `--${flag}=${value}`));
+  const words = [
+    "template",
+    app,
+    path,
+    `--namespace=${namespace}`,
+    "--include-crds",
+    "--skip-tests",
+    ...values,
+  ];
+  const [objects, again] = [
+    toObjects(path, await runTool("helm", ...words)),
+    toObjects(path, await runTool("helm", ...words)),
+  ];
+  const differing = objects.find((object, nth) => !isDeepStrictEqual(object, again[nth]));
+  if (differing === undefined) return objects;
+  throw new UsageError(
+    `The chart renders the ${differing.kind} ${differing.metadata.name} differently each time, for example with a random password or the time. Give it a fixed value. For a secret, use trivet app seal`,
+  );
+}
+
+function listManifestFiles(path: string): readonly string[] {
+  if (statSync(path).isDirectory())
+    return readdirSync(path)
+      .sort()
+      .flatMap((name) => (MANIFEST_FILE.test(name) ? join(path, name) : []));
+  if (MANIFEST_FILE.test(path)) return [path];
+  throw new UsageError(`${path} is neither YAML nor an image archive (.tar, .tar.gz or .tgz)`);
+}
+
+/** Also unpacks lists, such as a `List` or a `ConfigMapList`. The items of a typed list may lack their own kind. */
+function toObjects(path: string, text: string): readonly Manifest[] {
+  const unpack = (found: unknown): readonly unknown[] => {
+    const { apiVersion, kind, items } = Object(found);
+    if (!/List$/.test(kind) || !Array.isArray(items)) return [found];
+    return items.flatMap((item) => unpack({ apiVersion, kind: kind.replace(/List$/, ""), ...item }));
+  };
+  return parseYaml(path, text)
+    .flatMap(unpack)
+    .map((found, nth) => {
+      parse(
+        MANIFEST,
+        found,
+        (faults) => new UsageError(`Object ${nth + 1} of ${path} is invalid: ${faults}`),
+      );
+      return found as Manifest;
+    });
+}
+
+function readSiteValues(path: string): SiteValues {
+  const [found = {}] = parseYaml(path, readTextFile(path));
+  const refuse = (faults: string) => new UsageError(`${path} is invalid: ${faults}`);
+  const values = parse(SITE_VALUES, found, refuse);
+  const unknown = findUnknownFields(SITE_VALUES, found);
+  if (unknown.length > 0) throw refuse(unknown.join("; "));
+  if (values.rules?.some((rule) => "node" in rule.for || "arch" in rule.for))
+    throw refuse("a value applies to a whole site, so a rule cannot be for a `node` or an `arch`");
+  return values;
+}
+
+function parseYaml(path: string, text: string): readonly unknown[] {
+  try {
+    return loadAll(text, { schema: SCHEMA }).filter((each) => each !== null && each !== undefined);
+  } catch (error) {
+    throw new UsageError(`${path} is invalid: ${messageOf(error)}`);
+  }
+}
+
+/** Resolves with the program's output. Rejects with a `UsageError` that has its own message, or says that it is missing. */
+export async function runTool(program: string, ...words: readonly string[]): Promise<string> {
+  try {
+    return (await promisify(execFile)(program, words, { maxBuffer: OUTPUT_BYTES_MAX })).stdout;
+  } catch (error) {
+    const { code, stderr } = Object(error);
+    if (code === "ENOENT")
+      throw new UsageError(`This needs the program ${program}. Install it, and put it on your PATH`);
+    const [, quoted] = /level=fatal msg="(.*)"/.exec(stderr) ?? [];
+    throw new UsageError(
+      `${program} has failed: ${quoted?.replaceAll('\\"', '"') ?? (`${stderr}`.trim() || messageOf(error))}`,
+    );
+  }
+}

@@ -1,0 +1,34 @@
+import { lockDirectory } from "../../../core/membership/data/instance-lock.ts";
+import { AGAIN, retry } from "../../../platform/async/retry.ts";
+import { systemClock as clock } from "../../../platform/clock.ts";
+import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+
+const [WAIT_MS, RETRY_MS] = [60_000, 200];
+
+/**
+ * A second login as the same broker user ends the first. This runs `act` with one of the `users` that no other command holds a lock on in
+ * `directory`. Rejects with `command-failed` if none becomes free.
+ */
+export async function withFreeUser<T>(
+  users: readonly string[],
+  directory: string,
+  act: (user: string) => Promise<T>,
+): Promise<T> {
+  const endMs = clock.nowMs() + WAIT_MS;
+  const { user, lock } = await retry({ clock }, RETRY_MS, async () => {
+    for (const user of users) {
+      const file = `.login-${user.replace(/@\d+$/, "")}.lock`;
+      try {
+        return { user, lock: await lockDirectory(directory, { program: "command", flag: "cd" }, file) };
+      } catch (error) {
+        if (!isTrivetError(error, "data-locked")) throw error;
+      }
+    }
+    if (clock.nowMs() < endMs) return AGAIN;
+    throw new TrivetError(
+      "command-failed",
+      `${users.length} other commands are using this login. Stop one of them.`,
+    );
+  });
+  return act(user).finally(() => lock.release());
+}

@@ -1,0 +1,63 @@
+import { pbkdf2Sync, timingSafeEqual } from "node:crypto";
+import { readFileSync } from "node:fs";
+import type { IncomingMessage } from "node:http";
+import { parseUser } from "./user-name.ts";
+
+/** The rights that Mosquitto's access list cannot express: those at the registry, and a team's at the broker. */
+
+const FLEET = "trivet/1/fleet/[^/]+";
+const REGISTRY_PATH =
+  /^\/v2\/((?:apps|software)\/[a-z0-9-]+)\/(?:(blobs\/sha256:\w+)|blobs\/uploads\/[\w-]*|manifests\/[\w:-]+|tags\/list)(\?.*)?$/;
+
+/**
+ * True if a team may publish or subscribe there. Every user of Mosquitto gets a site's rights, which include the fleet's document and the
+ * documents of all apps.
+ */
+export function isTeamTopic(app: string, action: "publish" | "subscribe", topic: string): boolean {
+  const own = [`app/${app}`, "echo"];
+  const read = [...own, "apps", `site/[^/]+/(?:online|app/${app})`];
+  return new RegExp(`^${FLEET}/(?:${(action === "publish" ? own : read).join("|")})$`).test(topic);
+}
+
+/** Decides who may use the registry. It knows the same users as Mosquitto, from the files in the working directory. */
+export class RegistryRights {
+  readonly #hashes: ReadonlyMap<string, string>;
+  /** Whoever may publish the fleet's documents may also store software. */
+  readonly #operators: ReadonlySet<string>;
+
+  constructor() {
+    const lines = readFileSync("mosquitto.passwd", "utf8").matchAll(/^([^:\n]+):(.*)$/gm);
+    const blocks = readFileSync("mosquitto.acl", "utf8").matchAll(
+      /^user (\S+)\ntopic readwrite trivet\/1\/fleet\/#$/gm,
+    );
+    this.#hashes = new Map(Array.from(lines, ([, user = "", hash = ""]) => [user, hash]));
+    this.#operators = new Set(Array.from(blocks, ([, user = ""]) => user));
+  }
+
+  /** Returns the status for nginx's `auth_request`, which describes the client's request in its headers. */
+  judge({ headers }: IncomingMessage, wallMs: number): 204 | 401 | 403 {
+    const login = Buffer.from(headers.authorization?.replace(/^Basic /, "") ?? "", "base64").toString();
+    const [, user = "", password = ""] = /^([^:]*):(.*)$/.exec(login) ?? [];
+    const { account, expiresMs, app } = parseUser(user);
+    if (expiresMs <= wallMs || !matches(password, this.#hashes.get(user))) return 401;
+    if (this.#operators.has(user)) return 204;
+    const [method, uri] = [`${headers["x-original-method"]}`, `${headers["x-original-uri"]}`];
+    const [, repository, blob, query] = REGISTRY_PATH.exec(uri) ?? [];
+    // A POST with parameters could mount a blob from another app's repository.
+    const isMount = method === "POST" && (query ?? headers["content-type"]) !== undefined;
+    if (app !== null) return repository === `apps/${app}` && method !== "DELETE" && !isMount ? 204 : 403;
+    const isSite = !account.endsWith("@") && user !== "collector";
+    return isSite && method === "GET" && blob !== undefined ? 204 : 403;
+  }
+}
+
+/** `stored` is `$7$ITERATIONS$SALT$HASH`, Mosquitto's format for PBKDF2 with SHA-512. */
+function matches(password: string, stored = ""): boolean {
+  const [, iterations, salt = "", encoded = ""] = /^\$7\$(\d+)\$([^$]+)\$([^$]+)$/.exec(stored) ?? [];
+  const hash = Buffer.from(encoded, "base64");
+  if (hash.length === 0) return false;
+  return timingSafeEqual(
+    hash,
+    pbkdf2Sync(password, Buffer.from(salt, "base64"), Number(iterations), hash.length, "sha512"),
+  );
+}

@@ -1,0 +1,183 @@
+import type { Context } from "../../../platform/async/context.ts";
+import { randomHex } from "../../../platform/random.ts";
+import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
+import type { KubeClient, Manifest } from "../../kubernetes/node/kube-client.ts";
+import { Reconciler } from "../../kubernetes/node/reconciler.ts";
+import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../format/app-report.ts";
+import type { CatalogEntry } from "../format/catalog.ts";
+import { type RenderOptions, render } from "../format/placeholders.ts";
+import { type Release, type ReleaseId, releaseFailed } from "../format/release.ts";
+import { AppObjects, withHashes } from "./app-objects.ts";
+import { type AppState, changeState, isSameRevision, type Revision, type StateStore } from "./app-state.ts";
+import type { AppAccess } from "./app-tokens.ts";
+import { Installation } from "./installation.ts";
+import { Watchdog } from "./watchdog.ts";
+
+const CHECK_MS = 10_000;
+const SALT_BYTES = 16;
+
+/** One app as this site knows it. */
+export interface SiteApp {
+  readonly name: string;
+  readonly entry: CatalogEntry;
+  readonly state: AppState;
+  /** Null if the site should not have the app. */
+  readonly wanted: Revision | null;
+}
+
+export interface AppControllerOptions extends Context {
+  readonly objects: StateStore;
+  readonly access: AppAccess;
+  /** Returns this box's client while it runs Kubernetes' controllers, and otherwise null. */
+  readonly client: () => KubeClient | null;
+  /** See `Downloads.releaseOf`. */
+  readonly releaseOf: (id: ReleaseId) => Release | undefined;
+  /** True once all boxes that are ready have the release's images. */
+  readonly isImported: (id: ReleaseId) => boolean;
+  /** Returns the names of the boxes that run Kubernetes but are not ready. */
+  readonly boxesDown: () => readonly string[];
+  readonly renderOptions: (app: string) => Omit<RenderOptions, "labels">;
+}
+
+/**
+ * Installs, watches and removes the site's apps, on the box that runs Kubernetes' controllers. Apps do not wait for each other. The site
+ * rolls back by itself only while it installs a revision. After that it reports, and the rollout or a person decides.
+ */
+export class AppController {
+  readonly #options: AppControllerOptions;
+  readonly #reconciler: Reconciler;
+  #apps: readonly SiteApp[] = [];
+  /** Each app's watchdog, and what it was made for. */
+  readonly #watchdogs = new Map<string, { readonly input: string; readonly watchdog: Watchdog }>();
+  #disturbance = { boxes: "", atMs: 0 };
+
+  constructor(options: AppControllerOptions) {
+    this.#options = options;
+    this.#reconciler = new Reconciler(options, () => undefined);
+  }
+
+  /** Starts whatever is due. Call it about once a second. */
+  reconcile(apps: readonly SiteApp[]): void {
+    const { client, boxesDown, isImported, clock } = this.#options;
+    this.#apps = apps;
+    const boxes = boxesDown().join();
+    if (boxes !== this.#disturbance.boxes) this.#disturbance = { boxes, atMs: clock.wallMs() };
+    if (client() === null) this.#watchdogs.clear();
+    for (const { name, entry, wanted, state } of client() === null ? [] : apps) {
+      if (wanted === null && state.objects.length === 0 && state.good === null) continue;
+      const input = [entry, wanted, wanted && isImported(wanted.release), state.failure?.revision];
+      this.#reconciler.ensure(`look after ${name}`, input, () => this.#tend(name), CHECK_MS);
+    }
+    this.#reconciler.sweep();
+  }
+
+  async #tend(name: string): Promise<void> {
+    const { objects, access, client, random } = this.#options;
+    const [known, admin] = [this.#apps.find((each) => each.name === name), client()];
+    if (known === undefined || admin === null) return;
+    // The mirrored state may be stale, as after another box has run the controllers.
+    const state = await changeState(objects, name, ({ salt }) => ({
+      salt: salt || randomHex(random, SALT_BYTES),
+    }));
+    const app = { ...known, state };
+    const cluster = new AppObjects({ app: name, entry: app.entry, admin, access });
+    const { wanted } = app;
+    const isNew =
+      wanted !== null && ![state.good, state.failure?.revision].some((each) => isSameRevision(each, wanted));
+    if (isNew && (await this.#install(app, cluster, wanted))) return;
+    // A box that has just taken over may still be loading the revision that the previous one has begun to install.
+    if (isNew && isSameRevision(state.begun?.revision, wanted)) return;
+    if (wanted === null || state.good === null) await this.#remove(app, cluster);
+    else if (state.begun !== null) await this.#installation(app, cluster, state.good)?.restore(state);
+    else await this.#watch(app, cluster, admin, state.good);
+  }
+
+  /** Resolves with true if the revision has become ready or has failed, and with false if it has to wait. */
+  async #install(app: SiteApp, cluster: AppObjects, revision: Revision): Promise<boolean> {
+    const { objects, isImported, logger } = this.#options;
+    const fields = { app: app.name, release: revision.release.number };
+    try {
+      const installation = this.#installation(app, cluster, revision);
+      await changeState(objects, app.name, () => ({ wait: null }));
+      if (installation === null || !isImported(revision.release)) return false;
+      await installation.install(app.state);
+      logger.log("info", "Installed a release.", fields);
+    } catch (error) {
+      if (!isTrivetError(error, "release-failed", "value-missing")) throw error;
+      const reason = error.message.slice(0, REASON_LENGTH_MAX);
+      if (error.code === "value-missing") {
+        await changeState(objects, app.name, () => ({ wait: { revision, reason } }));
+        return false;
+      }
+      const evidence = typeof error.cause === "string" && {
+        evidence: error.cause.slice(0, EVIDENCE_LENGTH_MAX),
+      };
+      logger.log("warn", "A release has failed.", { ...fields, reason });
+      await changeState(objects, app.name, () => ({ failure: { revision, reason, ...evidence } }));
+    }
+    return true;
+  }
+
+  /** Deletes the app's objects. Its namespace and its volumes stay. */
+  async #remove({ name, state, wanted }: SiteApp, cluster: AppObjects): Promise<void> {
+    // A team's rights may have been deleted.
+    if (state.objects.length > 0) await cluster.prepareNamespace();
+    for (const path of state.objects) await cluster.prune(path);
+    await changeState(this.#options.objects, name, () => ({
+      ...{ good: null, trouble: null, begun: null, objects: [], volumes: [] },
+      ...(wanted === null && { failure: null, wait: null }),
+    }));
+  }
+
+  async #watch(app: SiteApp, cluster: AppObjects, admin: KubeClient, good: Revision): Promise<void> {
+    const { name, entry, state } = app;
+    const { clock, boxesDown } = this.#options;
+    const input = JSON.stringify([entry, good, state.readyMs]);
+    if (this.#watchdogs.get(name)?.input !== input) {
+      const { objects } = this.#render(app, good) ?? {};
+      if (objects === undefined) return;
+      const [isBoxDown, disturbedMs] = [() => boxesDown().length > 0, () => this.#disturbance.atMs];
+      const watchdog = new Watchdog({ clock, entry, cluster, objects, isBoxDown, disturbedMs });
+      this.#watchdogs.set(name, { input, watchdog });
+      admin.signal.addEventListener("abort", () => this.#watchdogs.delete(name), { once: true });
+    }
+    const changes = (await this.#watchdogs.get(name)?.watchdog.check(state)) ?? {};
+    await changeState(this.#options.objects, name, (now) => (isSameRevision(now.good, good) ? changes : {}));
+  }
+
+  /** Returns null until the release has arrived. Throws like `#render`. */
+  #installation(app: SiteApp, cluster: AppObjects, revision: Revision): Installation | null {
+    const { scope, clock, objects, client, boxesDown } = this.#options;
+    const { name, entry, wanted } = app;
+    const rendered = this.#render(app, revision);
+    return (
+      rendered &&
+      new Installation({
+        ...{ scope, clock, entry, cluster, revision, ...rendered },
+        change: (change) => changeState(objects, name, change),
+        isWanted: () =>
+          client() !== null &&
+          this.#apps.some((now) => now.name === name && isSameRevision(now.wanted, wanted)),
+        isBoxDown: () => boxesDown().length > 0,
+      })
+    );
+  }
+
+  /** Returns null until the release has arrived. Throws `value-missing` or `release-failed`. */
+  #render({ name, state }: SiteApp, { release: id, labels, restart }: Revision) {
+    const { releaseOf, renderOptions } = this.#options;
+    const release = releaseOf(id);
+    if (release === undefined) return null;
+    try {
+      const objects: readonly Manifest[] = withHashes(
+        render(release, { ...renderOptions(name), labels }),
+        restart,
+        state.salt,
+      );
+      return { objects, timeoutMs: 1_000 * release.timeoutS };
+    } catch (error) {
+      // A team may sign objects of any shape and depth.
+      throw isTrivetError(error) ? error : releaseFailed("its objects are malformed", messageOf(error));
+    }
+  }
+}

@@ -1,0 +1,215 @@
+import { createHmac } from "node:crypto";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import { ignore, type KubeClient, type Manifest } from "../../kubernetes/node/kube-client.ts";
+import type { CatalogEntry } from "../format/catalog.ts";
+import { releaseFailed } from "../format/release.ts";
+import { type AppAccess, revokeToken, withToken } from "./app-tokens.ts";
+import { conditionOf, isTask, type Live, listPods, namespaceOf } from "./health.ts";
+
+/** Marks the objects that an app may delete. Its value is the app's name. */
+const APP_LABEL = "trivet.local/app";
+/** On a pod template, a hash of the ConfigMaps and Secrets that it uses, and of the restart counter. On a task, a hash of the task. */
+export const HASH = "trivet.local/hash";
+const RBAC = "rbac.authorization.k8s.io";
+
+/** An object with the API paths of its collection and of itself. */
+export interface Placed {
+  readonly object: Manifest;
+  readonly collection: string;
+  readonly path: string;
+}
+
+interface ApiResource {
+  readonly name: string;
+  readonly kind: string;
+  readonly namespaced: boolean;
+}
+
+interface AppObjectsOptions {
+  readonly app: string;
+  readonly entry: CatalogEntry;
+  /** The agent's own client, which may do anything. */
+  readonly admin: KubeClient;
+  readonly access: AppAccess;
+}
+
+/** One app's objects in Kubernetes. A team's objects are read and written as a user of its own, so RBAC and Pod Security judge them. */
+export class AppObjects {
+  readonly client: KubeClient;
+  readonly #options: AppObjectsOptions;
+  readonly #user: string;
+
+  constructor(options: AppObjectsOptions) {
+    this.#options = options;
+    this.#user = `trivet:app:${options.app}`;
+    this.client = options.entry.team ? options.admin.impersonating(this.#user) : options.admin;
+  }
+
+  /** Creates the app's namespace, and gives a team its rights there. For the limits that RBAC lacks, see `teamPolicy`. */
+  async prepareNamespace(): Promise<void> {
+    const { admin, entry } = this.#options;
+    const { namespace: name, team } = entry;
+    if (team === undefined) return admin.create({ apiVersion: "v1", kind: "Namespace", metadata: { name } });
+    const hosts = team.hosts.map((host) => host.replaceAll(".", "[.]").replaceAll("*", ".*"));
+    await admin.apply({
+      apiVersion: "v1",
+      kind: "Namespace",
+      metadata: {
+        name,
+        labels: { "pod-security.kubernetes.io/enforce": "baseline", "trivet.local/team": this.#options.app },
+        annotations: { "trivet.local/hosts": `^(${hosts.join("|")})$` },
+      },
+    });
+    await admin.apply({
+      apiVersion: `${RBAC}/v1`,
+      kind: "RoleBinding",
+      metadata: { name: this.#user, namespace: name },
+      roleRef: { apiGroup: RBAC, kind: "ClusterRole", name: "admin" },
+      subjects: [{ apiGroup: RBAC, kind: "User", name: this.#user }],
+    });
+  }
+
+  /** Looks up each object's collection in the API server. Rejects with `not-found` for an unknown kind. */
+  async place(objects: readonly Manifest[]): Promise<readonly Placed[]> {
+    const { admin, entry } = this.#options;
+    const groups = new Map<string, readonly ApiResource[]>();
+    const placed: Placed[] = [];
+    for (const {
+      metadata: { namespace: given, ...metadata },
+      ...rest
+    } of objects) {
+      const { apiVersion, kind } = rest as Manifest;
+      const base = `/${apiVersion.includes("/") ? "apis" : "api"}/${apiVersion}`;
+      const resources =
+        groups.get(base) ?? (await admin.get<{ resources: ApiResource[] }>(base))?.resources ?? [];
+      groups.set(base, resources);
+      const resource = resources.find((each) => each.kind === kind && !each.name.includes("/"));
+      if (resource === undefined)
+        throw new TrivetError("not-found", `Kubernetes has no kind ${kind} in ${apiVersion}`);
+      const namespace = resource.namespaced ? given || entry.namespace : null;
+      const collection = `${base}/${namespace ? `namespaces/${encodeURIComponent(namespace)}/` : ""}${resource.name}`;
+      const object = {
+        ...rest,
+        apiVersion,
+        kind,
+        metadata: { ...metadata, ...(namespace && { namespace }) },
+      };
+      placed.push({ object, collection, path: `${collection}/${encodeURIComponent(metadata.name)}` });
+    }
+    return placed;
+  }
+
+  get({ path }: Pick<Placed, "path">): Promise<Live | null> {
+    return this.client.get<Live>(path);
+  }
+
+  /** Creates or updates the object, and resolves with it. Rejects with `release-failed` if it is another app's, and as `KubeClient` does. */
+  async apply(placed: Placed, isDryRun = false): Promise<Live> {
+    const [{ app, access }, { client }] = [this.#options, this];
+    const { object, collection, path } = placed;
+    const present = await this.get(placed);
+    const owner = present?.metadata.labels?.[APP_LABEL];
+    if (owner !== undefined && owner !== app)
+      throw releaseFailed(`${object.kind} ${object.metadata.name} belongs to the app ${owner}`);
+    // An object that was there before the app gets no label, so that a rollback cannot delete it.
+    const isOwn = (present === null || owner === app) && !isFoundation(object);
+    const labels = { ...Object(object.metadata["labels"]), ...(isOwn && { [APP_LABEL]: app }) };
+    const scaled = present && (await this.#isAutoscaled(present)) && present;
+    const wanted = {
+      ...object,
+      // Leaving `replicas` out would reset it. The version makes the request fail if the autoscaler acts meanwhile.
+      ...(scaled && { spec: { ...Object(object["spec"]), replicas: scaled.spec?.replicas } }),
+      metadata: {
+        ...object.metadata,
+        labels,
+        ...(scaled && { resourceVersion: scaled.metadata.resourceVersion }),
+      },
+    };
+    const complete = isDryRun ? wanted : await withToken({ client, access }, path, wanted);
+    return (await client.apply(complete, { collection, isDryRun })) as Live;
+  }
+
+  /** Deletes the object if the app has created it. A claim is deleted only if it has never had a volume, whoever has created it. */
+  async prune(path: string): Promise<void> {
+    const { app, access } = this.#options;
+    const present = await this.get({ path });
+    const owner = present?.metadata.labels?.[APP_LABEL];
+    if (present === null || owner === app) await revokeToken(access, path);
+    if (present === null || present.kind === "PersistentVolume") return;
+    const isUnused = present.status?.phase === "Pending";
+    if (present.kind === "PersistentVolumeClaim" ? isUnused : owner === app) await this.delete({ path });
+  }
+
+  async delete({ path }: Pick<Placed, "path">): Promise<void> {
+    await this.client.request("DELETE", path, { propagationPolicy: "Background" }).catch(ignore("not-found"));
+  }
+
+  /** Deletes a StatefulSet's outdated pods that are not ready, because its rollout would wait for them forever (kubernetes#67250). */
+  async deleteStuckPods(set: Live): Promise<void> {
+    if (set.kind !== "StatefulSet" || set.status?.observedGeneration !== set.metadata.generation) return;
+    for (const pod of await listPods(this.client, set))
+      if (
+        pod.metadata.labels?.["controller-revision-hash"] !== set.status?.updateRevision &&
+        !conditionOf(pod, "Ready")
+      )
+        await this.client.delete(`${namespaceOf(pod)}/pods/${pod.metadata.name}`);
+  }
+
+  async #isAutoscaled({ kind, metadata, spec }: Live): Promise<boolean> {
+    if (spec?.replicas === undefined || metadata.namespace === undefined) return false;
+    const autoscalers = await this.client.list<{ spec: { scaleTargetRef: Record<"kind" | "name", string> } }>(
+      `/apis/autoscaling/v2/namespaces/${metadata.namespace}/horizontalpodautoscalers`,
+    );
+    return autoscalers.some(
+      ({ spec: { scaleTargetRef: target } }) => target.kind === kind && target.name === metadata.name,
+    );
+  }
+}
+
+/** True for the kinds that other objects depend on. They are applied first, and never deleted. */
+export function isFoundation({ kind }: Manifest): boolean {
+  return kind === "Namespace" || kind === "CustomResourceDefinition";
+}
+
+/** Adds `HASH` to the objects, so that a changed value restarts the pods that use it. */
+export function withHashes(objects: readonly Manifest[], restart: number, salt: string): readonly Manifest[] {
+  const configs = objects.filter(({ kind }) => kind === "ConfigMap" || kind === "Secret");
+  return objects.map((object) => {
+    const spec = Object(object["spec"]);
+    if (isTask(object)) return annotated(object, { [HASH]: hashOf(object, salt) });
+    if (!["Deployment", "StatefulSet", "DaemonSet"].includes(object.kind) || !spec.template) return object;
+    const used = new Set(listConfigNames(spec.template));
+    const data = configs.flatMap(({ metadata, data, binaryData }) =>
+      used.has(metadata.name) ? [[data, binaryData]] : [],
+    );
+    const template = annotated(spec.template, { [HASH]: hashOf([data, restart], salt) });
+    return { ...object, spec: { ...spec, template } };
+  });
+}
+
+/** Returns the names of the ConfigMaps and Secrets in a pod's variables and volumes. */
+function listConfigNames(json: unknown): readonly string[] {
+  if (typeof json !== "object" || json === null) return [];
+  return Object.entries(json).flatMap(([field, member]) =>
+    /^(?:configMap|secret)(?:Ref|KeyRef)?$/.test(field)
+      ? (member?.secretName ?? member?.name)
+      : listConfigNames(member),
+  );
+}
+
+export function hashOf(json: unknown, salt: string): string {
+  return createHmac("sha256", salt).update(JSON.stringify(json)).digest("hex").slice(0, 16);
+}
+
+export function annotated<T extends { readonly metadata?: object }>(object: T, added: object): T {
+  const annotations = { ...Object(object.metadata).annotations, ...added };
+  return { ...object, metadata: { ...object.metadata, annotations } };
+}
+
+/** Returns the API paths in `paths` whose objects are not in `others`. */
+export function pathsWithout(paths: readonly string[], others: readonly string[]): readonly string[] {
+  // An object has one path for each version of its API, so compare the paths without the version.
+  const identify = (path: string): string => path.replace(/\/v\d\w*\//, "/");
+  const excluded = new Set(others.map(identify));
+  return paths.filter((path) => !excluded.has(identify(path)));
+}

@@ -1,0 +1,43 @@
+import { createProblem, type Problem } from "../../../core/status/problems.ts";
+import { type PlainAppReport, REASON_LENGTH_MAX } from "../format/app-report.ts";
+import type { SiteApp } from "./app-controller.ts";
+import { isSameRevision, type Trouble } from "./app-state.ts";
+
+type Summary = Pick<PlainAppReport, "wanted" | "running" | "state" | "reason" | "evidence" | "isExcused">;
+
+/** Says how far the site has got with an app. `obstacle` is why a box cannot fetch the wanted release, or null. */
+export function summarize({ wanted, state }: SiteApp, obstacle: string | null): Summary {
+  const { good, trouble, failure, wait, objects } = state;
+  const numbers = { wanted: wanted?.release.number ?? null, running: good?.release.number ?? null };
+  const because = (kind: Summary["state"], { reason, evidence, isExcused }: Trouble): Summary => ({
+    ...numbers,
+    state: kind,
+    reason: reason.slice(0, REASON_LENGTH_MAX),
+    ...(evidence && { evidence }),
+    ...(isExcused && { isExcused }),
+  });
+  if (wanted === null)
+    return { ...numbers, state: good === null && objects.length === 0 ? "absent" : "installing" };
+  if (isSameRevision(good, wanted)) {
+    if (state.begun !== null) return { ...numbers, state: "installing" };
+    return trouble ? because("unhealthy", trouble) : { ...numbers, state: "ready" };
+  }
+  if (failure && isSameRevision(failure.revision, wanted)) return because("failed", failure);
+  const reason = wait && isSameRevision(wait.revision, wanted) ? wait.reason : obstacle;
+  return reason === null ? { ...numbers, state: "installing" } : because("waiting", { reason });
+}
+
+/** The running release's health is a problem whatever becomes of the next one. */
+export function findProblems(
+  { name, state: { trouble } }: SiteApp,
+  { state, wanted, reason }: Summary,
+): readonly Problem[] {
+  const subject = `app ${name}`;
+  return [
+    trouble && createProblem("an-app-is-failing", subject, `${name} is unhealthy: ${trouble.reason}`),
+    state === "failed" &&
+      createProblem("a-release-has-failed", subject, `Release ${wanted} of ${name} has failed: ${reason}`),
+    state === "waiting" &&
+      createProblem("a-release-is-waiting", subject, `Release ${wanted} of ${name} waits: ${reason}`),
+  ].flatMap((problem) => problem || []);
+}

@@ -1,0 +1,78 @@
+import { createHash } from "node:crypto";
+import { type AccessTokens, ROLES } from "../../../core/security/access-tokens.ts";
+import { ignore, type KubeClient, type Manifest } from "../../kubernetes/node/kube-client.ts";
+import { APP_ROLES, type CatalogEntry } from "../format/catalog.ts";
+
+/**
+ * An app that refers to a Secret `trivet-access-ROLE` gets that Secret, with an access token under the key `token`. The token lives as long
+ * as the Secret, and is replaced only if it has been revoked or the Secret has been lost.
+ */
+
+const REFERENCE = new RegExp(`"(trivet-access-(?:${ROLES.join("|")}))"`, "g");
+const SECRET_PATH = /^\/api\/v1\/namespaces\/([^/]+)\/secrets\/trivet-access-(\w+)$/;
+/** A token's name may have 63 characters, and so may a namespace. */
+const NAMESPACE_LENGTH_MAX = 40;
+
+export type AppAccess = Pick<AccessTokens, "isCurrent" | "replace" | "revoke">;
+
+/** Returns the access Secrets that the objects refer to, without their tokens. */
+export function accessSecrets(objects: readonly Manifest[], entry: CatalogEntry): readonly Manifest[] {
+  const secrets = new Map<string, Manifest>();
+  for (const object of objects)
+    for (const [, name = ""] of JSON.stringify(object).matchAll(REFERENCE)) {
+      const namespace = object.metadata.namespace || entry.namespace;
+      secrets.set(`${namespace}/${name}`, {
+        apiVersion: "v1",
+        kind: "Secret",
+        metadata: { name, namespace },
+      });
+    }
+  return [...secrets.values()];
+}
+
+/** Says why the app may not have the object, if that is an access Secret with too high a role. Otherwise returns null. */
+export function whyDenied({ kind, metadata: { name } }: Manifest, { team }: CatalogEntry): string | null {
+  const [, role] = (kind === "Secret" && /^trivet-access-(\w+)$/.exec(name)) || [];
+  const rankOf = (wanted: unknown): number => (APP_ROLES as readonly unknown[]).indexOf(wanted);
+  if (role === "admin")
+    return `it refers to ${name}, but an app's role must be one of ${APP_ROLES.join(", ")}`;
+  if (team === undefined || rankOf(role) <= rankOf(team.role)) return null;
+  return `it refers to ${name}, which needs a key from trivet app key --role ${role}`;
+}
+
+export function isAccessSecret(path: string): boolean {
+  return tokenAt(path) !== null;
+}
+
+/**
+ * Returns `object` with a valid token if `path` is the API path of an access Secret, and otherwise unchanged. Apply the result before the
+ * next call, or that call would replace the token. Rejects, and leaves the token alone, if `client` may not read the Secret.
+ */
+export async function withToken(
+  { client, access }: { readonly client: KubeClient; readonly access: AppAccess },
+  path: string,
+  object: Manifest,
+): Promise<Manifest> {
+  const wanted = tokenAt(path);
+  if (wanted === null) return object;
+  const present = await client.get<{ data?: { token?: string } }>(path);
+  const old = Buffer.from(present?.data?.token ?? "", "base64").toString();
+  const token = (await access.isCurrent(wanted, old)) ? old : await access.replace(wanted);
+  return { ...object, data: { token: Buffer.from(token).toString("base64") } };
+}
+
+/** Revokes the token if `path` is the API path of an access Secret. */
+export async function revokeToken(access: AppAccess, path: string): Promise<void> {
+  const token = tokenAt(path);
+  if (token !== null) await access.revoke(token.name).catch(ignore("unknown-token"));
+}
+
+function tokenAt(path: string) {
+  const [, namespace = "", word] = SECRET_PATH.exec(path) ?? [];
+  const role = APP_ROLES.find((each) => each === word);
+  if (role === undefined) return null;
+  const hash = createHash("sha256").update(namespace).digest("hex");
+  const short =
+    namespace.length > NAMESPACE_LENGTH_MAX ? `_${hash.slice(0, NAMESPACE_LENGTH_MAX)}` : namespace;
+  return { name: `app.${short}.${role}`, role };
+}

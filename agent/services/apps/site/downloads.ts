@@ -1,0 +1,256 @@
+import { readFile } from "node:fs/promises";
+import { packTar } from "modern-tar/fs";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import { Backoff } from "../../../platform/async/retry.ts";
+import type { Task } from "../../../platform/async/scope.ts";
+import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
+import { ARCHITECTURE } from "../../fleet/artifact-policy.ts";
+import { callHost } from "../../kubernetes/host-client.ts";
+import type { ImageShare } from "../../kubernetes/node/image-share.ts";
+import { ArtifactCache, type CachedFile, type CacheOptions } from "../../update/artifact-cache.ts";
+import type { WebOptions } from "../../update/web.ts";
+import { REASON_LENGTH_MAX } from "../format/app-report.ts";
+import {
+  type Blob,
+  blobsFor,
+  distinct,
+  nameOfImage,
+  type Release,
+  type ReleaseId,
+  type ReleaseImage,
+  releaseFailed,
+  unpackRelease,
+} from "../format/release.ts";
+import { TIMEOUT_MS } from "./app-state.ts";
+
+/** Each release that the site needs is one object of this kind, named by its hash. */
+export const RELEASE_KIND = "app-release";
+const [BUSY_MS, IDLE_MS] = [1_000, 30_000];
+const RETRY_MS = { min: 5_000, max: 600_000 };
+/** A presence message has a maximum size. A box that does not hear of another's file downloads it too. */
+const [FILES_MAX, FAULTS_MAX] = [40, 5];
+
+/** What a box announces about its apps. Releases are named by `shortHash`. */
+export interface NodeApps {
+  readonly architecture: string;
+  readonly files: readonly CachedFile[];
+  /** The releases whose images this box has. Null if it does not run Kubernetes. */
+  readonly imported: readonly string[] | null;
+  /** Why the box cannot fetch a release. */
+  readonly faults: Readonly<Record<string, string>>;
+}
+
+/** A release that the site runs or should run, and the URL of its app's repository. */
+export interface Needed {
+  readonly id: ReleaseId;
+  readonly repository: string;
+}
+
+interface DownloadsOptions extends Context, Omit<CacheOptions, "peers" | "method"> {
+  readonly objects: Pick<ObjectsService, "get" | "write">;
+  /** Returns null if this box does not run Kubernetes. */
+  readonly images: () => ImageShare | null;
+  readonly peers: () => ReadonlyMap<string, NodeApps>;
+  readonly web: () => Omit<WebOptions, "signal">;
+  readonly onChange: () => void;
+}
+
+interface Job extends Needed {
+  readonly cancel: AbortController;
+  readonly backoff: Backoff;
+  /** The error if the release is unusable, whenever it is tried. */
+  release?: Release | Error;
+  running: Promise<void> | null;
+  fault: string | null;
+  dueMs: number;
+}
+
+/**
+ * Gets releases into the site's store, and their images into this box's containerd. Only the blobs that containerd lacks are fetched, each by
+ * one box of the site. They stay on disk until all boxes have imported them. A box that was away gets its images from `ImageShare`.
+ */
+export class Downloads {
+  readonly #options: DownloadsOptions;
+  readonly #cache: ArtifactCache;
+  readonly #task: Task;
+  readonly #jobs = new Map<string, Job>();
+  /** Two releases may share a blob. */
+  readonly #fetching = new Map<string, Promise<string>>();
+  #isSwept = false;
+
+  constructor(options: DownloadsOptions) {
+    this.#options = options;
+    this.#cache = new ArtifactCache({ ...options, method: "apps/blob" });
+    this.#task = options.scope.every(IDLE_MS, () => this.#run());
+  }
+
+  get presence(): NodeApps {
+    const jobs = [...this.#jobs.values()];
+    const faults = jobs.flatMap(({ id, fault }) =>
+      fault ? [[shortHash(id), fault.slice(0, REASON_LENGTH_MAX)]] : [],
+    );
+    return {
+      architecture: ARCHITECTURE,
+      files: this.#cache.files.slice(-FILES_MAX),
+      imported:
+        this.#options.images() &&
+        jobs.filter((job) => this.#lacks(job)?.length === 0).map(({ id }) => shortHash(id)),
+      faults: Object.fromEntries(faults.slice(0, FAULTS_MAX)),
+    };
+  }
+
+  /** Returns undefined until the release has arrived. Throws `release-failed` if it is unusable. */
+  releaseOf({ sha256 }: ReleaseId): Release | undefined {
+    const release = this.#jobs.get(sha256)?.release;
+    if (release instanceof Error) throw release;
+    return release;
+  }
+
+  /** Fetches these releases, and forgets all others. */
+  want(all: readonly Needed[]): void {
+    const { random } = this.#options;
+    for (const [sha256, job] of this.#jobs)
+      if (!all.some(({ id, repository }) => id.sha256 === sha256 && repository === job.repository)) {
+        job.cancel.abort();
+        this.#jobs.delete(sha256);
+        this.#task.wake();
+      }
+    for (const needed of all.filter(({ id }) => !this.#jobs.has(id.sha256))) {
+      const backoff = new Backoff(RETRY_MS.min, RETRY_MS.max, random);
+      const idle = { running: null, fault: null, dueMs: 0 };
+      this.#jobs.set(needed.id.sha256, { ...needed, ...idle, backoff, cancel: new AbortController() });
+      this.#task.wake();
+    }
+  }
+
+  /** Returns the images that this box has not imported, or null if that is not known yet. */
+  #lacks({ release }: Job): readonly ReleaseImage[] | null {
+    const images = this.#options.images();
+    if (release === undefined || release instanceof Error || !images?.isListed) return null;
+    return release.images.filter((image) => !images.holds(nameOfImage(image)));
+  }
+
+  async #run(): Promise<number> {
+    const { clock, images, peers, onChange } = this.#options;
+    const jobs = [...this.#jobs.values()];
+    const releases = jobs.flatMap(({ release }) => (release instanceof Error ? [] : (release ?? [])));
+    images()?.want(releases.flatMap((release) => release.images.map(nameOfImage)));
+    const isDone = (job: Job): boolean =>
+      job.release instanceof Error ||
+      (job.release !== undefined && (!images() || this.#lacks(job)?.length === 0));
+    const isEverywhere = (job: Job): boolean =>
+      isDone(job) &&
+      [...peers().values()].every(({ imported }) => imported?.includes(shortHash(job.id)) ?? true);
+    // After a restart, the partial files must be found before anything is fetched, and must not be deleted before they are known to be useless.
+    if (!this.#isSwept) await this.#cache.keep(null);
+    else if (
+      this.#cache.files.length > 0 &&
+      this.#fetching.size === 0 &&
+      jobs.every((job) => job.release && !job.running)
+    )
+      await this.#cache.keep(jobs.flatMap((job) => (isEverywhere(job) ? [] : this.#blobsOf(job))));
+    this.#isSwept = true;
+    for (const job of jobs) {
+      if (isDone(job)) job.fault = null;
+      else if (clock.nowMs() >= job.dueMs)
+        job.running ??= this.#advance(job).finally(() => {
+          job.running = null;
+          onChange();
+        });
+    }
+    return jobs.every(isDone) && this.#cache.files.length === 0 ? IDLE_MS : BUSY_MS;
+  }
+
+  #blobsOf({ id, release }: Job): readonly string[] {
+    const images = release === undefined || release instanceof Error ? [] : release.images;
+    return [id, ...images.flatMap((image) => blobsFor(image, ARCHITECTURE) ?? [])].map(
+      ({ sha256 }) => sha256,
+    );
+  }
+
+  /** Never rejects. */
+  async #advance(job: Job): Promise<void> {
+    const { clock, logger } = this.#options;
+    try {
+      job.release ??= await this.#loadRelease(job);
+      await this.#importImages(job);
+      job.fault = null;
+    } catch (reason) {
+      if (isTrivetError(reason, "release-failed")) job.release = reason;
+      if (job.cancel.signal.aborted) return;
+      logger.log("warn", "Cannot fetch a release.", { release: job.id.number, reason });
+      [job.fault, job.dueMs] = [messageOf(reason), clock.nowMs() + job.backoff.nextMs()];
+    }
+  }
+
+  async #loadRelease(job: Job): Promise<Release> {
+    const { objects } = this.#options;
+    const key = { kind: RELEASE_KIND, namespace: "", name: job.id.sha256 };
+    const { object } = await objects.get(key, { level: "linearizable", timeoutMs: TIMEOUT_MS });
+    if (object) return unpackRelease(object.body, job.id);
+    const body = await readFile(await this.#fetch(job, job.id));
+    await objects.write([{ kind: "put", key, body, revision: null }], { timeoutMs: TIMEOUT_MS });
+    return unpackRelease(body, job.id);
+  }
+
+  async #importImages(job: Job): Promise<void> {
+    const { images, peers } = this.#options;
+    const isShared = (): boolean =>
+      [...peers().values()].some(
+        ({ architecture, imported }) =>
+          architecture === ARCHITECTURE && imported?.includes(shortHash(job.id)),
+      );
+    for (const image of this.#lacks(job) ?? []) {
+      const blobs = blobsFor(image, ARCHITECTURE);
+      if (blobs === null) throw releaseFailed(`the image ${image.repository} is not for ${ARCHITECTURE}`);
+      if (isShared()) return;
+      const present = await callHost("list-blobs", null);
+      const missing = distinct(blobs).filter(({ sha256 }) => !present.includes(sha256));
+      const fetched = await Promise.allSettled(missing.map((blob) => this.#fetch(job, blob)));
+      const files = fetched.map((result, nth) => {
+        if (result.status === "rejected") throw result.reason;
+        return {
+          type: "file",
+          source: result.value,
+          target: `blobs/sha256/${missing[nth]?.sha256}`,
+        } as const;
+      });
+      await images()?.receive(packTar([...describeLayout(image), ...files]));
+    }
+  }
+
+  #fetch({ repository, cancel }: Job, blob: Blob): Promise<string> {
+    const { web, scope } = this.#options;
+    const signal = AbortSignal.any([scope.signal, cancel.signal]);
+    const fetching =
+      this.#fetching.get(blob.sha256) ??
+      this.#cache
+        .fetch({ ...blob, from: `${repository}blobs/sha256:${blob.sha256}` }, { ...web(), signal })
+        .finally(() => this.#fetching.delete(blob.sha256));
+    this.#fetching.set(blob.sha256, fetching);
+    return fetching;
+  }
+}
+
+export function shortHash({ sha256 }: Blob): string {
+  return sha256.slice(0, 16);
+}
+
+/** Returns the two files of an OCI image layout. The release does not supply them, so it cannot create a tag. */
+function describeLayout(image: ReleaseImage) {
+  const manifest = {
+    mediaType: "application/vnd.oci.image.index.v1+json",
+    digest: `sha256:${image.index.sha256}`,
+    size: image.index.bytes,
+    annotations: { "io.containerd.image.name": nameOfImage(image) },
+  };
+  return [
+    { type: "content", target: "oci-layout", content: JSON.stringify({ imageLayoutVersion: "1.0.0" }) },
+    {
+      type: "content",
+      target: "index.json",
+      content: JSON.stringify({ schemaVersion: 2, manifests: [manifest] }),
+    },
+  ] as const;
+}

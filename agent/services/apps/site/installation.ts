@@ -1,0 +1,257 @@
+import type { Context } from "../../../platform/async/context.ts";
+import { AGAIN, retry } from "../../../platform/async/retry.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import type { Manifest } from "../../kubernetes/node/kube-client.ts";
+import type { CatalogEntry } from "../format/catalog.ts";
+import { eventsOf, hooksFor, installOrder, isDeletedAfterSuccess } from "../format/hooks.ts";
+import { releaseFailed } from "../format/release.ts";
+import {
+  type AppObjects,
+  annotated,
+  HASH,
+  hashOf,
+  isFoundation,
+  type Placed,
+  pathsWithout,
+} from "./app-objects.ts";
+import { type AppState, isSameRevision, type Revision } from "./app-state.ts";
+import { accessSecrets, whyDenied } from "./app-tokens.ts";
+import { claimsOf, collectEvidence, type Fault, findFault, hasFailed, isTask, runsPods } from "./health.ts";
+
+const POLL_MS = 1_000;
+/** How long Kubernetes may refuse an object. A new kind, or a team's new rights, take a moment to arrive. */
+const ACCEPT_MS = 30_000;
+/** On a task, identifies the installation that has created it. */
+const RUN = "trivet.local/run";
+
+export interface InstallationOptions extends Pick<Context, "scope" | "clock"> {
+  readonly entry: CatalogEntry;
+  readonly cluster: AppObjects;
+  readonly revision: Revision;
+  /** The revision's objects as this site applies them. */
+  readonly objects: readonly Manifest[];
+  readonly timeoutMs: number;
+  readonly change: (change: (state: AppState) => Partial<AppState>) => Promise<AppState>;
+  /** False once the app has another goal, or the controllers have moved to another box. */
+  readonly isWanted: () => boolean;
+  readonly isBoxDown: () => boolean;
+}
+
+/**
+ * Brings one revision of an app into Kubernetes. Every step may be repeated, so another box can take over at any point. The methods reject
+ * with `release-failed` if the revision is at fault, and the error's `cause` is then the evidence. Other errors call for another attempt.
+ */
+export class Installation {
+  readonly #options: InstallationOptions;
+
+  constructor(options: InstallationOptions) {
+    this.#options = options;
+  }
+
+  /** Runs the hooks, applies the objects, waits until they are ready, deletes those of earlier revisions, and records the success. */
+  async install({ good, volumes, salt }: AppState): Promise<void> {
+    const { entry, cluster, revision, objects, timeoutMs, change, clock } = this.#options;
+    // Going back to older contents runs no migration, and neither does a restart or a changed label.
+    const isUpgrade = revision.release.origin > (good?.release.origin ?? 0);
+    const secrets = accessSecrets(objects, entry);
+    const [denial] = secrets.flatMap((secret) => whyDenied(secret, entry) ?? []);
+    if (denial) throw releaseFailed(denial);
+    const all = await this.#place();
+    const ordinary = all.filter(({ object }) => eventsOf(object).length === 0);
+    // Only `trivet app retry` accepts an empty volume in place of a lost one.
+    const isRetry = revision.attempt > (good?.attempt ?? 0);
+    for (const claim of ordinary.filter(({ path }) => volumes.includes(path) && !isRetry))
+      if ((await cluster.get(claim)) === null) throw releaseFailed(describeLostVolume(claim));
+    for (const each of ordinary.filter(({ object }) => !isTask(object)))
+      await this.#accepted(each, ACCEPT_MS, () => cluster.apply(each, true));
+
+    // Record the objects first, so that they can be pruned even if this box dies now.
+    const { begun } = await change((state) => ({
+      begun: isSameRevision(state.begun?.revision, revision) ? state.begun : { revision, hooks: 0 },
+      objects: [...new Set([...state.objects, ...all.map(({ path }) => path)])],
+      wait: null,
+    }));
+    const run = hashOf(revision, salt);
+    const placedHooks = (when: "pre" | "post") =>
+      hooksFor(
+        isUpgrade ? all.map(({ object }) => object) : [],
+        `${when}-${good ? "upgrade" : "install"}`,
+      ).flatMap((hook) => all.filter(({ object }) => object === hook));
+    const [before, after] = [placedHooks("pre"), placedHooks("post")];
+    await this.#apply(all.slice(0, secrets.length), timeoutMs);
+    await this.#runHooks(before, 0, begun?.hooks ?? 0, run);
+    await this.#apply(ordinary, timeoutMs);
+    const tasks = ordinary.filter(({ object }) => isTask(object));
+    for (const task of tasks) await (isUpgrade ? this.#start(task, run, false) : this.#forgetFailure(task));
+    await this.#untilReady(isUpgrade ? ordinary : ordinary.filter((each) => !tasks.includes(each)));
+    await this.#runHooks(after, before.length, begun?.hooks ?? 0, run);
+    await this.#prune(all);
+    await change((state) => ({
+      ...{ good: revision, readyMs: clock.wallMs(), trouble: null, failure: null, begun: null },
+      volumes: state.volumes.filter((path) => !isRetry && state.objects.includes(path)),
+    }));
+  }
+
+  /** Returns to this revision, which is the last good one. It does not wait for the pods, since the health check reports on those. */
+  async restore({ volumes }: AppState): Promise<void> {
+    const { cluster, change, clock } = this.#options;
+    const all = await this.#place();
+    for (const each of all.filter(({ object }) => eventsOf(object).length === 0)) {
+      const isLost = volumes.includes(each.path) && (await cluster.get(each)) === null;
+      if (isTask(each.object)) await this.#forgetFailure(each);
+      // An object that cannot go back, such as a claim that has grown, must not keep the others from it.
+      else if (!isLost)
+        await cluster.apply(each).catch((error) => (isRefusal(error) ? null : Promise.reject(error)));
+    }
+    await this.#prune(all);
+    await change(() => ({ begun: null, readyMs: clock.wallMs() }));
+  }
+
+  /** Applies the namespaces and custom resource definitions, and resolves with the other objects in order. The access Secrets come first. */
+  async #place(): Promise<readonly Placed[]> {
+    const { entry, cluster, objects } = this.#options;
+    const place = (some: readonly Manifest[]) =>
+      this.#within(
+        ACCEPT_MS,
+        () => cluster.place(some),
+        (error) => releaseFailed(messageOf(error)),
+      );
+    await cluster.prepareNamespace();
+    await this.#apply(await place(objects.filter(isFoundation)), ACCEPT_MS);
+    return place(withAccessSecrets(objects, entry).filter((object) => !isFoundation(object)));
+  }
+
+  async #apply(all: readonly Placed[], timeoutMs: number): Promise<void> {
+    for (const each of all.filter(({ object }) => !isTask(object)))
+      await this.#accepted(each, timeoutMs, () => this.#options.cluster.apply(each));
+  }
+
+  /** `first` is the position of the first of these hooks among all, and `done` the number of all that have completed. */
+  async #runHooks(hooks: readonly Placed[], first: number, done: number, run: string): Promise<void> {
+    const { cluster, revision, change } = this.#options;
+    for (const [nth, hook] of hooks.entries()) {
+      if (first + nth < done) continue;
+      // One object may be a hook for two events.
+      if (isTask(hook.object)) await this.#start(hook, `${run}-${first}`, true);
+      else await this.#apply([hook], ACCEPT_MS);
+      await this.#untilReady([hook]);
+      await change(() => ({ begun: { revision, hooks: first + nth + 1 } }));
+    }
+    // As in Helm, these are deleted only now, because a later hook may need an earlier one.
+    for (const hook of hooks) if (isDeletedAfterSuccess(hook.object)) await cluster.delete(hook);
+  }
+
+  /** A task cannot be changed, so one from an earlier installation is replaced. An ordinary Job stays if it is the same and has not failed. */
+  #start(task: Placed, run: string, isHook: boolean): Promise<unknown> {
+    const { cluster } = this.#options;
+    return this.#accepted(task, 2 * ACCEPT_MS, async () => {
+      const present = await cluster.get(task);
+      if (present === null) return cluster.apply({ ...task, object: annotated(task.object, { [RUN]: run }) });
+      const { annotations = {} } = present.metadata;
+      const isSame = annotations[HASH] === Object(task.object.metadata["annotations"])[HASH];
+      if (annotations[RUN] === run || (!isHook && isSame && !hasFailed(present))) return null;
+      await cluster.delete(task);
+      throw new Error("its previous run is still being deleted");
+    });
+  }
+
+  /** Deletes a task that has failed, and does not run it again. */
+  async #forgetFailure(task: Placed): Promise<void> {
+    const present = await this.#options.cluster.get(task);
+    if (present && hasFailed(present)) await this.#options.cluster.delete(task);
+  }
+
+  async #untilReady(all: readonly Placed[]): Promise<void> {
+    const { cluster, timeoutMs, isBoxDown, change, clock } = this.#options;
+    const startMs = clock.wallMs();
+    let endMs = clock.nowMs() + timeoutMs;
+    const fault = await this.#poll(async () => {
+      const faults: Fault[] = [];
+      for (const placed of all.filter(
+        ({ collection, object }) => runsPods(collection) && object.kind !== "CronJob",
+      )) {
+        const live = await cluster.get(placed);
+        // A Job with `ttlSecondsAfterFinished: 0` may be gone before it is seen to end. Helm takes that for a success too.
+        if (live === null) continue;
+        await cluster.deleteStuckPods(live);
+        // Pods may crash until what they need has started, so a crash matters only while the object is not ready.
+        if ((await findFault(cluster.client, live, () => false)) === null) continue;
+        faults.push(...[(await findFault(cluster.client, live, (ms) => ms > startMs)) ?? []].flat());
+      }
+      const worst = ["failed", "crash", "unready"].flatMap((is) =>
+        faults.filter((each) => each.is === is),
+      )[0];
+      if (worst === undefined || worst.is === "failed") return worst ?? null;
+      // A pod that is bound to a dead box says nothing about the release, so the time starts again when the box is back.
+      if (isBoxDown() && faults.some(({ needsBox }) => needsBox)) endMs = clock.nowMs() + timeoutMs;
+      return clock.nowMs() < endMs ? AGAIN : worst;
+    });
+    if (fault === null) return;
+    const evidence = await collectEvidence(cluster.client, fault);
+    // A StatefulSet's claim that stays pending would also block the release that corrects it.
+    await change((state) => ({
+      objects: [...new Set([...state.objects, ...(fault.pod ? claimsOf(fault.pod) : [])])],
+    }));
+    throw releaseFailed(fault.reason, evidence);
+  }
+
+  /** Deletes the recorded objects that are not among `kept`. */
+  async #prune(kept: readonly Placed[]): Promise<void> {
+    const { cluster, change } = this.#options;
+    const paths = kept.map(({ path }) => path);
+    for (const path of pathsWithout((await change(() => ({}))).objects, paths)) await cluster.prune(path);
+    await change(() => ({ objects: paths }));
+  }
+
+  #accepted<T>({ object }: Placed, timeoutMs: number, attempt: () => Promise<T>): Promise<T> {
+    return this.#within(timeoutMs, attempt, (error) =>
+      releaseFailed(
+        `Kubernetes refuses the ${object.kind} ${object.metadata.name}`,
+        `Message:\n  ${messageOf(error)}`,
+      ),
+    );
+  }
+
+  /** Repeats `attempt` until it succeeds. Rejects with the result of `blame` after `timeoutMs`, or at once if an object is invalid. */
+  #within<T>(timeoutMs: number, attempt: () => Promise<T>, blame: (error: unknown) => Error): Promise<T> {
+    const { clock } = this.#options;
+    const endMs = clock.nowMs() + timeoutMs;
+    return this.#poll(() =>
+      attempt().catch((error: unknown) => {
+        if (isTrivetError(error, "release-failed")) throw error;
+        if (!isRefusal(error) && clock.nowMs() < endMs) return AGAIN;
+        // An API server or a store that does not respond is not the release's fault.
+        const isSilent =
+          isTrivetError(error) && (error.code === "kubernetes-api" ? error.cause : !isAnswer(error));
+        throw isSilent ? error : blame(error);
+      }),
+    );
+  }
+
+  #poll<T>(attempt: () => Promise<T | typeof AGAIN>): Promise<T> {
+    const { scope, isWanted } = this.#options;
+    return retry(scope, POLL_MS, async () => {
+      if (!isWanted()) throw new TrivetError("failed", "the goal has changed");
+      return attempt();
+    });
+  }
+}
+
+/** Returns the objects in the order in which they are applied, after the access Secrets that they refer to and may have. */
+export function withAccessSecrets(objects: readonly Manifest[], entry: CatalogEntry): readonly Manifest[] {
+  return [...accessSecrets(objects, entry), ...objects.toSorted(installOrder)].filter(
+    (object) => whyDenied(object, entry) === null,
+  );
+}
+
+export function describeLostVolume({ object }: Placed): string {
+  return `the claim ${object.metadata.name} is gone. Restore its data, or accept an empty volume with trivet app retry`;
+}
+
+function isRefusal(error: unknown): boolean {
+  return isTrivetError(error, "invalid-object", "release-failed");
+}
+
+function isAnswer(error: unknown): boolean {
+  return isTrivetError(error, "invalid-object", "not-found", "conflict");
+}

@@ -1,0 +1,372 @@
+import type { KeyObject } from "node:crypto";
+import { join } from "node:path";
+import type { Bus } from "../../../core/bus/bus.ts";
+import type { Settings } from "../../../core/config/settings.ts";
+import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import type { Problem } from "../../../core/status/problems.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Task } from "../../../platform/async/scope.ts";
+import { isTrivetError, messageOf, unlessInvalid } from "../../../platform/trivet-error.ts";
+import { readTrust } from "../../fleet/artifact-policy.ts";
+import { refused } from "../../fleet/document/fleet-document.ts";
+import { formatKeyLine, keyOfLine } from "../../fleet/signature.ts";
+import type { AppMessage, AppsInput, AppsLink } from "../../fleet/site/apps-link.ts";
+import { changeProblem } from "../../fleet/site/change-problems.ts";
+import { CATALOG, FLEET_OBJECTS } from "../../fleet/site/fleet-objects.ts";
+import { hashDocument } from "../../fleet/site/fleet-report.ts";
+import type { KubernetesBox } from "../../kubernetes/node/kubernetes-box.ts";
+import { Login } from "../../update/web.ts";
+import {
+  type AppDocument,
+  digestOf,
+  openAppDocument,
+  parseAppDocument,
+  rankOf,
+  targetOf,
+} from "../format/app-document.ts";
+import { type PlainAppReport, REASON_LENGTH_MAX, signAppReport } from "../format/app-report.ts";
+import {
+  APPS_MAX,
+  type Catalog,
+  entryOf,
+  openCatalog,
+  parseCatalog,
+  repositoryUrl,
+} from "../format/catalog.ts";
+import type { ReleaseId } from "../format/release.ts";
+import { REGISTRY_LOGIN, unseal, unwrapSealingKeys } from "../format/sealing.ts";
+import { AppController, type SiteApp } from "./app-controller.ts";
+import { APP_KIND, parseState, revisionOf, TIMEOUT_MS } from "./app-state.ts";
+import { findProblems, summarize } from "./app-status.ts";
+import type { AppAccess } from "./app-tokens.ts";
+import { Downloads, type NodeApps, RELEASE_KIND, shortHash } from "./downloads.ts";
+
+const [TICK_MS, IDLE_MS] = [1_000, 60_000];
+const SEALING_KEYS = "sealing-keys";
+
+export interface SiteAppsOptions extends Context {
+  readonly nodeId: string;
+  readonly clusterId: () => string | null;
+  readonly dataPath: string;
+  readonly settings: Pick<Settings, "artifactKeys" | "updateBytesPerS">;
+  readonly objects: ObjectsService;
+  readonly access: AppAccess;
+  readonly bus: Pick<Bus, "request" | "handle">;
+  /** Returns null if this box does not run Kubernetes. */
+  readonly kubernetes: () => KubernetesBox | null;
+}
+
+interface KnownApp extends SiteApp {
+  /** The `rankOf` the stored document, or null. */
+  readonly seen: number | null;
+}
+
+/**
+ * A site's apps. The box with the uplink verifies and stores what the broker sends. Every box fetches the releases that the stored
+ * documents name, and derives the apps' problems and reports from their stored state.
+ */
+export class SiteApps implements AppsLink {
+  readonly #options: SiteAppsOptions;
+  readonly #mirror: ObjectMirror<Uint8Array>;
+  readonly #downloads: Downloads;
+  readonly #controller: AppController;
+  readonly #refreshing: Task;
+  #onChanged: () => void = () => undefined;
+  #input: AppsInput | null = null;
+  #catalog: Catalog | null = null;
+  #artifactKeys: readonly KeyObject[] = [];
+  #sealingKeys: readonly KeyObject[] = [];
+  #apps: readonly KnownApp[] = [];
+  /** The broker's messages that are not stored yet, by object name. A refused one stays, since its key may be about to arrive. */
+  readonly #offered = new Map<string, Buffer>();
+  readonly #refusals = new Map<string, NonNullable<PlainAppReport["refusal"]>>();
+  /** Each app's signed report, and the text that it was made from. */
+  readonly #signed = new Map<string, { readonly text: string; readonly bytes: Buffer }>();
+
+  constructor(options: SiteAppsOptions) {
+    this.#options = options;
+    const { scope, dataPath, kubernetes } = options;
+    this.#mirror = new ObjectMirror({
+      ...options,
+      kind: APP_KIND,
+      limit: 2 * APPS_MAX + 1,
+      read: ({ body }) => body,
+    });
+    this.#refreshing = scope.every(IDLE_MS, () => this.#refresh());
+    this.#mirror.onChanged(this.#refreshing.wake);
+    this.#downloads = new Downloads({
+      ...options,
+      directory: join(dataPath, "blobs"),
+      images: () => kubernetes()?.images ?? null,
+      peers: () => this.#peers,
+      web: () => ({ access: this.#input?.enrolment ?? null, login: this.#login }),
+      onChange: () => this.#controller.reconcile(this.#apps),
+    });
+    this.#controller = new AppController({
+      ...options,
+      client: () => kubernetes()?.controlling ?? null,
+      releaseOf: (id) => this.#downloads.releaseOf(id),
+      isImported: (id) => this.#isImported(id),
+      boxesDown: () => this.#boxes.flatMap(({ name, isReady }) => (isReady ? [] : name)),
+      renderOptions: (app) => {
+        const { fleet = "", site = "" } = this.#input?.enrolment ?? {};
+        return { fleet, site, unseal: (sealed) => this.#unseal(sealed, app) };
+      },
+    });
+    scope.every(TICK_MS, () => this.#controller.reconcile(this.#apps));
+    scope.every(IDLE_MS, () => this.#deleteOldReleases());
+  }
+
+  get presence(): NodeApps {
+    return this.#downloads.presence;
+  }
+
+  get running(): Readonly<Record<string, number>> {
+    return Object.fromEntries(
+      this.#apps.flatMap(({ name, state: { good } }) => (good ? [[name, good.release.number]] : [])),
+    );
+  }
+
+  get problems(): readonly Problem[] {
+    return this.#apps.flatMap((app) => findProblems(app, this.#summarize(app)));
+  }
+
+  get refusals(): readonly Problem[] {
+    return Array.from(this.#refusals, ([name, { reason }]) =>
+      changeProblem("a-document-is-refused", name.replace("document.", "apps/"), reason),
+    );
+  }
+
+  get reports(): ReadonlyMap<string, Buffer> {
+    const [enrolment, catalog] = [this.#input?.enrolment, this.#catalog];
+    if (!enrolment || !catalog) return new Map();
+    const keys = [
+      enrolment.identity,
+      ...this.#sealingKeys.filter((key) => formatKeyLine(key) === catalog.sealingKey),
+    ];
+    const architectures = [...new Set(this.#nodes.map(({ architecture }) => architecture))].sort();
+    return new Map(
+      this.#apps.map((app) => {
+        const { name, seen, entry } = app;
+        const refusal = this.#refusals.get(`document.${name}`);
+        const report = {
+          site: enrolment.site,
+          app: name,
+          seen,
+          architectures,
+          ...this.#summarize(app),
+          ...(refusal && { refusal }),
+        };
+        const text = JSON.stringify([report, entry.team?.keys, keys.length, enrolment.joinId]);
+        let signed = this.#signed.get(name);
+        if (signed?.text !== text) {
+          const readers = [
+            ...this.#artifactKeys,
+            ...(entry.team?.keys ?? []).map(({ key }) => keyOfLine(key)),
+          ];
+          signed = { text, bytes: signAppReport(report, enrolment.fleet, keys, readers) };
+          this.#signed.set(name, signed);
+        }
+        return [name, signed.bytes];
+      }),
+    );
+  }
+
+  onChanged(listener: () => void): void {
+    this.#onChanged = listener;
+  }
+
+  follow(input: AppsInput): void {
+    const before = this.#input;
+    this.#input = input;
+    if (
+      before?.etag !== input.etag ||
+      before.catalog !== input.catalog ||
+      before.enrolment !== input.enrolment
+    )
+      this.#refreshing.wake();
+  }
+
+  onMessage({ kind, app, bytes }: AppMessage): void {
+    this.#offered.set(
+      { catalog: CATALOG, sealingKeys: SEALING_KEYS, document: `document.${app}` }[kind],
+      bytes,
+    );
+    this.#refreshing.wake();
+  }
+
+  forgetOffered(): void {
+    this.#offered.clear();
+    this.#refusals.clear();
+  }
+
+  async #refresh(): Promise<number> {
+    const { settings, logger } = this.#options;
+    const [input, stored] = [this.#input, this.#mirror.all];
+    if (input === null || stored === null) return IDLE_MS;
+    const { enrolment, documents } = input;
+    const { keys } = await readTrust(settings.artifactKeys, logger, documents.fleet?.successions?.artifact);
+    const wrapped = stored.get(SEALING_KEYS);
+    const catalog = unlessInvalid(() => parseCatalog(input.catalog ?? Buffer.of()));
+    // The site may have moved to another fleet, whose catalog is still to come.
+    this.#catalog = catalog?.fleet === enrolment.fleet ? catalog : null;
+    this.#artifactKeys = keys;
+    this.#sealingKeys = [
+      ...(wrapped ? unwrapSealingKeys(wrapped, enrolment) : []),
+      ...(enrolment.sealingKeys ?? []),
+    ];
+    this.#apps = Object.entries(this.#catalog?.apps ?? {}).map(([name, entry]) => {
+      const [bytes, state] = [stored.get(`document.${name}`), parseState(stored.get(`state.${name}`))];
+      const document: AppDocument | undefined = bytes && parseAppDocument(bytes);
+      const target = document && targetOf(document, enrolment.site);
+      const wanted = target ? revisionOf(target, documents.site?.labels ?? {}, state) : state.good;
+      const seen = bytes
+        ? rankOf(bytes, { fleet: enrolment.fleet, app: name, entry, artifactKeys: keys })
+        : null;
+      return { name, entry, state, wanted, seen };
+    });
+    const registry = this.#catalog?.registry ?? "";
+    this.#downloads.want(
+      this.#apps.flatMap((app) =>
+        neededBy(app).map((id) => ({ id, repository: repositoryUrl(registry, `apps/${app.name}`) })),
+      ),
+    );
+    this.#controller.reconcile(this.#apps);
+    this.#onChanged();
+    return this.#storeOffered(input).then(
+      () => IDLE_MS,
+      (reason: unknown) => {
+        logger.log(isTrivetError(reason) ? "warn" : "error", "Cannot store an app's document yet.", {
+          reason,
+        });
+        return TICK_MS;
+      },
+    );
+  }
+
+  async #storeOffered(input: AppsInput): Promise<void> {
+    const { objects, logger } = this.#options;
+    for (const [name, body] of this.#offered) {
+      const key = { kind: name === CATALOG ? FLEET_OBJECTS.kind : APP_KIND, namespace: "", name };
+      // A mirror may lag behind, and must not let an older version in.
+      const { object } = await objects.get(key, { level: "linearizable", timeoutMs: TIMEOUT_MS });
+      let isNew: boolean;
+      try {
+        isNew = this.#admit(name, body, object?.body, input);
+      } catch (error) {
+        const refusal = { digest: hashDocument(body), reason: messageOf(error).slice(0, REASON_LENGTH_MAX) };
+        if (this.#refusals.get(name)?.digest !== refusal.digest)
+          logger.log("warn", "Rejected an app's document.", { name, reason: error });
+        this.#refusals.set(name, refusal);
+        continue;
+      }
+      if (isNew) {
+        await objects.write([{ kind: "put", key, body, revision: object?.revision ?? 0 }], {
+          timeoutMs: TIMEOUT_MS,
+        });
+        logger.log("audit", "Audit: document applied.", {
+          document: name.replace("document.", "apps/"),
+          digest: hashDocument(body),
+        });
+      }
+      this.#refusals.delete(name);
+      if (this.#offered.get(name) === body) this.#offered.delete(name);
+    }
+  }
+
+  /** Returns true if the message should replace the stored one, and false if the site has it already. Throws if it is refused. */
+  #admit(name: string, offered: Buffer, stored: Uint8Array | undefined, { enrolment }: AppsInput): boolean {
+    const [{ fleet }, artifactKeys, catalog] = [enrolment, this.#artifactKeys, this.#catalog];
+    if (name === SEALING_KEYS) {
+      const hasCurrent = (keys: readonly KeyObject[]) =>
+        keys.some((key) => formatKeyLine(key) === catalog?.sealingKey);
+      const keys = unwrapSealingKeys(offered, enrolment);
+      // A message for the site's earlier identity stays on the broker.
+      if (keys.length === 0 || keys.every((key) => this.#sealingKeys.some((own) => own.equals(key))))
+        return false;
+      if (!hasCurrent(keys)) throw refused("the list of apps does not name this sealing key");
+      return !hasCurrent(this.#sealingKeys);
+    }
+    if (stored && digestOf(stored) === digestOf(offered)) return false;
+    if (name === CATALOG) {
+      // As with the fleet's document, a version counts only while its key is trusted.
+      const present = stored && unlessInvalid(() => openCatalog(stored, fleet, artifactKeys));
+      return assertNewer(openCatalog(offered, fleet, artifactKeys).version, present?.version ?? 0);
+    }
+    const app = name.replace("document.", "");
+    const entry = catalog && entryOf(catalog, app);
+    if (!entry) throw refused(`the list of apps has no ${app}`);
+    const trust = { fleet, app, entry, artifactKeys };
+    const { version } = openAppDocument(offered, trust, stored ? this.#options.clock.wallMs() / 1_000 : 0);
+    return assertNewer(version, stored ? rankOf(stored, trust) : 0);
+  }
+
+  async #deleteOldReleases(): Promise<void> {
+    const { objects, kubernetes, logger } = this.#options;
+    if (!kubernetes()?.controlling || this.#catalog === null) return;
+    const where = { kind: RELEASE_KIND, namespace: "" };
+    try {
+      const found = await objects.list({
+        ...where,
+        limit: 3 * APPS_MAX,
+        level: "linearizable",
+        timeoutMs: TIMEOUT_MS,
+      });
+      const needed = this.#apps.flatMap(neededBy).map(({ sha256 }) => sha256);
+      for (const { name, revision } of found.objects.filter(({ name }) => !needed.includes(name)))
+        await objects.write([{ kind: "delete", key: { ...where, name }, revision }], {
+          timeoutMs: TIMEOUT_MS,
+        });
+    } catch (reason) {
+      logger.log(isTrivetError(reason) ? "debug" : "error", "Cannot delete old releases yet.", { reason });
+    }
+  }
+
+  #summarize(app: SiteApp): ReturnType<typeof summarize> {
+    const hash = app.wanted && shortHash(app.wanted.release);
+    const [fault] = this.#nodes.flatMap(({ faults }) => (hash && faults[hash]) || []);
+    const hasKubernetes = this.#nodes.some(({ imported }) => imported !== null);
+    return summarize(app, fault ?? (hasKubernetes ? null : "no box runs Kubernetes"));
+  }
+
+  #isImported(id: ReleaseId): boolean {
+    const nodes = new Map([...this.#peers, [this.#options.nodeId, this.presence]]);
+    return this.#boxes.every(
+      ({ nodeId, isReady }) => !isReady || nodes.get(nodeId)?.imported?.includes(shortHash(id)),
+    );
+  }
+
+  #unseal(sealed: string, app: string): string | null {
+    const { fleet, identity } = this.#input?.enrolment ?? {};
+    return fleet && identity ? unseal(sealed, [...this.#sealingKeys, identity], { fleet, app }) : null;
+  }
+
+  /** The login for an operator's own registry. Without one, the site uses its login for the broker. */
+  get #login(): Login | undefined {
+    const login = this.#catalog?.login && this.#unseal(this.#catalog.login, REGISTRY_LOGIN);
+    return login ? new Login(login) : undefined;
+  }
+
+  get #peers(): ReadonlyMap<string, NodeApps> {
+    return (this.#input?.peers ?? new Map()) as ReadonlyMap<string, NodeApps>;
+  }
+
+  get #boxes() {
+    return this.#options.kubernetes()?.status().boxes ?? [];
+  }
+
+  get #nodes(): readonly NodeApps[] {
+    return [this.presence, ...this.#peers.values()];
+  }
+}
+
+/** The good release is needed to roll back, and to repair. */
+function neededBy({ wanted, state: { good } }: SiteApp): readonly ReleaseId[] {
+  return wanted === null ? [] : [good, wanted].flatMap((revision) => revision?.release ?? []);
+}
+
+function assertNewer(version: number, present: number): true {
+  if (version <= present) throw refused(`its version ${version} is not newer than the site's, ${present}`);
+  return true;
+}

@@ -1,0 +1,130 @@
+import type { Clock } from "../../../platform/clock.ts";
+import { messageOf } from "../../../platform/trivet-error.ts";
+import type { Manifest } from "../../kubernetes/node/kube-client.ts";
+import type { CatalogEntry } from "../format/catalog.ts";
+import { eventsOf } from "../format/hooks.ts";
+import { type AppObjects, isFoundation, type Placed } from "./app-objects.ts";
+import type { AppState, Trouble } from "./app-state.ts";
+import { isAccessSecret } from "./app-tokens.ts";
+import { collectEvidence, type Fault, findFault, isTask, runsPods } from "./health.ts";
+import { describeLostVolume, withAccessSecrets } from "./installation.ts";
+
+const REPAIR_MS = 30_000;
+/** Pods may be unready for this long, as they are when they move or scale. */
+const UNREADY_MS = 60_000;
+/** A crash is reported for this long. That exceeds the kubelet's longest backoff, so a crash loop is one change in the report. */
+const CRASH_MS = 600_000;
+/** A box that dies or returns may make pods crash, from just before that is noticed until some time after. */
+const DISTURBANCE_MS = { before: 15_000, after: 120_000 };
+
+interface WatchdogOptions {
+  readonly clock: Clock;
+  readonly entry: CatalogEntry;
+  readonly cluster: AppObjects;
+  /** The good revision's objects as this site applies them. */
+  readonly objects: readonly Manifest[];
+  readonly isBoxDown: () => boolean;
+  /** Returns the Unix time in milliseconds at which a box last died or returned. */
+  readonly disturbedMs: () => number;
+}
+
+/**
+ * Looks after an installed revision: it puts back objects that were deleted or changed, and finds out what is wrong with the pods. It never
+ * runs a task again, and never creates a claim that has had a volume.
+ */
+export class Watchdog {
+  readonly #options: WatchdogOptions;
+  #placed: readonly Placed[] = [];
+  /** The version of each object after it was last applied, by path. An object that still has it needs no repair. */
+  readonly #versions = new Map<string, string>();
+  #repairedMs = Number.NEGATIVE_INFINITY;
+  #damage: Trouble | null = null;
+  #unreadySinceMs = Number.POSITIVE_INFINITY;
+
+  constructor(options: WatchdogOptions) {
+    this.#options = options;
+  }
+
+  /** Resolves with the changes to the app's state. Call it every few seconds. Rejects as `KubeClient` does. */
+  async check(state: AppState): Promise<Partial<AppState>> {
+    const { clock } = this.#options;
+    const volumes = new Set(state.volumes);
+    if (clock.nowMs() >= this.#repairedMs + REPAIR_MS) {
+      this.#damage = await this.#repair(state, volumes);
+      this.#repairedMs = clock.nowMs();
+    }
+    return { volumes: [...volumes], trouble: this.#damage ?? (await this.#findTrouble(state)) };
+  }
+
+  /** Adds the claims that have a volume to `volumes`. Resolves with what it could not repair. */
+  async #repair(state: AppState, volumes: Set<string>): Promise<Trouble | null> {
+    const { entry, cluster, objects } = this.#options;
+    const ordinary = withAccessSecrets(objects, entry).filter((object) => eventsOf(object).length === 0);
+    const troubles: Trouble[] = [];
+    const repair = async (all: readonly Placed[]): Promise<void> => {
+      for (const placed of all.filter(({ object }) => !isTask(object))) {
+        const { path, object } = placed;
+        const present = await cluster.get(placed);
+        if (present?.kind === "PersistentVolumeClaim" && present.status?.phase === "Bound") volumes.add(path);
+        // A token may be revoked without a change to its Secret.
+        const isUnchanged =
+          present?.metadata.resourceVersion === (this.#versions.get(path) ?? "") && !isAccessSecret(path);
+        if (present === null && volumes.has(path)) troubles.push({ reason: describeLostVolume(placed) });
+        else if (!isUnchanged)
+          await cluster.apply(placed).then(
+            ({ metadata }) => this.#versions.set(path, metadata.resourceVersion),
+            (error: unknown) => {
+              if (present !== null) return;
+              const reason = `${object.kind} ${object.metadata.name} is gone, and cannot be created again`;
+              troubles.push({ reason, evidence: `Message:\n  ${messageOf(error)}` });
+            },
+          );
+      }
+    };
+    await cluster.prepareNamespace();
+    await repair(await cluster.place(ordinary.filter(isFoundation)));
+    this.#placed = await cluster.place(ordinary.filter((object) => !isFoundation(object)));
+    await repair(this.#placed);
+    // The operator may have lowered the app's role since it was installed.
+    const allowed = (
+      await cluster.place(withAccessSecrets(objects, entry).filter(({ kind }) => kind === "Secret"))
+    ).map(({ path }) => path);
+    for (const path of state.objects)
+      if (isAccessSecret(path) && !allowed.includes(path)) await cluster.prune(path);
+    return troubles[0] ?? null;
+  }
+
+  async #findTrouble({ readyMs, trouble }: AppState): Promise<Trouble | null> {
+    const { cluster, clock, isBoxDown, disturbedMs } = this.#options;
+    const nowMs = clock.wallMs();
+    const sinceMs = Math.max(readyMs, disturbedMs() + DISTURBANCE_MS.after);
+    const isRecent = (ms: number) =>
+      ms > Math.max(sinceMs, nowMs - CRASH_MS) && ms < nowMs - DISTURBANCE_MS.before;
+    const faults: Fault[] = [];
+    for (const placed of this.#placed.filter(({ collection }) => runsPods(collection))) {
+      const live = await cluster.get(placed);
+      if (live === null) continue;
+      await cluster.deleteStuckPods(live);
+      // A CronJob's failure lasts until its next run, however far off that is.
+      const fault = await findFault(
+        cluster.client,
+        live,
+        live.kind === "CronJob" ? (ms) => ms > sinceMs : isRecent,
+      );
+      if (fault && (fault.is === "failed" || !isTask(live))) faults.push(fault);
+    }
+    const unready = faults.find(({ is }) => is === "unready");
+    this.#unreadySinceMs = unready ? Math.min(this.#unreadySinceMs, nowMs) : Number.POSITIVE_INFINITY;
+    const isOverdue = nowMs >= Math.max(this.#unreadySinceMs, disturbedMs()) + UNREADY_MS;
+    // Other pods may crash because the one that waits for its box is missing.
+    const stranded = isBoxDown() ? faults.find(({ needsBox }) => needsBox) : undefined;
+    const fault = stranded ?? faults.find(({ is }) => is !== "unready") ?? unready;
+    if (fault === undefined) return null;
+    // A container in a crash loop is also unready for a moment after each crash.
+    if (fault.is === "unready" && !isOverdue) return trouble;
+    const isExcused = fault === stranded || (fault.is === "unready" && isBoxDown());
+    const evidence =
+      trouble?.reason === fault.reason ? trouble.evidence : await collectEvidence(cluster.client, fault);
+    return { reason: fault.reason, ...(evidence && { evidence }), ...(isExcused && { isExcused }) };
+  }
+}
