@@ -48,6 +48,36 @@ export const FLEET_TOPICS: Readonly<Record<TopicName, FleetTopic>> = {
     protection: "signed",
     payload: "The list of revoked grants for [remote access](../remote-access.md), as JSON.",
   },
+  catalog: {
+    ...RETAINED,
+    from: "operator",
+    to: "all sites, teams",
+    protection: "signed",
+    payload: "The list of [apps](../apps.md), and of the keys that may deploy each, as JSON.",
+  },
+  app: {
+    ...RETAINED,
+    from: "operator",
+    to: "all sites",
+    protection: "signed",
+    payload:
+      "The topic ends with an app's name. Its document says which sites should run which release. The app's team may publish it too.",
+  },
+  appReport: {
+    ...RETAINED,
+    from: "site",
+    to: "operator, the app's team",
+    protection: "signed",
+    payload:
+      "The topic ends with an app's name. The report says how that app is doing. Its events and log lines are encrypted.",
+  },
+  sealingKeys: {
+    ...RETAINED,
+    from: "operator",
+    to: "site",
+    protection: "encrypted",
+    payload: "The keys that decrypt the apps' secrets, after `trivet fleet rekey sealing`.",
+  },
   resent: {
     ...ONCE,
     from: "operator, collector",
@@ -158,6 +188,7 @@ export const EXAMPLE_REPORT = `{
   "tolerates": 1,
   "agent": "0.1.0",
   "software": {},
+  "architectures": ["arm64"],
   "failed": 0
 }`;
 

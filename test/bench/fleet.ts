@@ -114,6 +114,7 @@ const fleet: Fleet = {
     grants: [],
     broker: "",
     authorities: certificate,
+    registry: null,
     updates: null,
     operators: [String(operator.publicKey.export(pem))],
   },

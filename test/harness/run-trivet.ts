@@ -10,6 +10,8 @@ export interface StartOptions {
   readonly bundle?: string;
   readonly env?: NodeJS.ProcessEnv;
   readonly timeoutMs?: number;
+  /** A command that runs the program elsewhere, such as in a network namespace. */
+  readonly enter?: readonly string[];
 }
 
 export interface Outcome {
@@ -24,7 +26,8 @@ export function startTrivet(
   options: StartOptions = {},
 ): ChildProcessWithoutNullStreams {
   const { bundle = BUNDLE, timeoutMs: timeout, env, uid, cwd } = options;
-  return spawn(process.execPath, [bundle, ...args], {
+  const [program = "", ...rest] = [...(options.enter ?? []), process.execPath, bundle, ...args];
+  return spawn(program, rest, {
     env: { ...programEnv(), ...env },
     uid,
     cwd,

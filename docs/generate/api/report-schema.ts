@@ -105,6 +105,13 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
     "The installed version of each artifact, by the artifact's name. While the boxes differ, a value lists all their versions, as in `0.3, 0.4`.",
     text(),
   ),
+  apps: optional(
+    map(
+      "The number of the release that each app runs, by the app's name. Absent if the fleet has no apps.",
+      integer(""),
+    ),
+  ),
+  architectures: optional(texts("The architectures of the reachable boxes, such as `arm64`.")),
   patchedAt: optional(
     map(
       "The [patch date](../patches.md#see-what-is-patched) of each reachable box that has one, by the box's name, in seconds since 1970. Absent if there is none.",

@@ -1,18 +1,16 @@
-import { execFile, spawn } from "node:child_process";
+import { execFile } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
-import { appendFile, mkdir, readdir, readFile, rename, stat, writeFile } from "node:fs/promises";
+import { appendFile, mkdir, readFile, rename, stat, writeFile } from "node:fs/promises";
 import { get } from "node:https";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { Ajv } from "ajv";
 import { load } from "js-yaml";
 import { connectAsync } from "mqtt";
-import { type Test, t } from "tap";
-import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import { t } from "tap";
 import { FleetServer } from "../../harness/fleet/fleet-server.ts";
 import { LocalSite, WAIT_MS } from "../../harness/fleet/local-site.ts";
-import { pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { readTree } from "../../harness/read-tree.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
@@ -31,15 +29,6 @@ function desk(cwd: string) {
 /** The server's ports are fixed, so each test gets a loopback address of its own. */
 function newHost(): string {
   return `127.${randomInt(100, 200)}.${randomInt(256)}.${randomInt(1, 255)}`;
-}
-
-/** Runs a program in `server/` until the test ends. */
-function serve(t: Test, cwd: string, program: string, ...args: readonly string[]) {
-  const [first = "", ...rest] = [...KILL_WITH_PARENT, pathOf(program), ...args];
-  const child = spawn(first, rest, { cwd: join(cwd, "server"), stdio: "ignore" });
-  const exited = once(child, "exit");
-  t.teardown(() => child.kill("SIGKILL") && exited);
-  return child;
 }
 
 async function statusOf(url: string, ca: string): Promise<number> {
@@ -105,7 +94,7 @@ t.test("server/ can be copied to the internet", async (t) => {
     .filter((line) => /^[^-]|^-[^-]/.test(line));
   const { "tls.key": _, ...server } = await readTree(path("server"));
   const exposed = [...Object.values(server), await read("fleet.json"), await read("fleet.yaml")].join();
-  t.equal(own.length, 9);
+  t.equal(own.length, 10);
   t.strictSame(
     lines.filter((line) => exposed.includes(line)),
     [],
@@ -116,7 +105,10 @@ t.test("server/ can be copied to the internet", async (t) => {
 
   await appendFile(path("server/mosquitto.acl"), "user ana\ntopic readwrite trivet/1/fleet/#\n");
   t.match(await trivet("site", "create", "ana"), { code: 2, stderr: /ana is the name of a broker user/ });
-  t.match(await trivet("update", "deploy", "till_1.yaml", "--to", "www"), { code: 2, stderr: /with --at/ });
+  t.match(await trivet("update", "deploy", "till_1_all.deb", "--to", "www"), {
+    code: 2,
+    stderr: /with --at/,
+  });
   await rename(path("server"), path("moved"));
   const before = await readTree(cwd);
   t.match(await trivet("site", "create", "0007"), { code: 2, stderr: /Copy server\/ back/ });
@@ -126,25 +118,14 @@ t.test("server/ can be copied to the internet", async (t) => {
 t.test(
   "a site gets its document and its software from the server, and no command needs a flag",
   async (t) => {
-    const cwd = t.testdir({ "till_1_all.deb": "1", "till_2_all.deb": "2", "till_3_all.deb": "3" });
+    const cwd = t.testdir({ "till_1_all.deb": "1", "till_2_all.deb": "2" });
     const office = desk(cwd);
     const { trivet, path, read } = office;
     await trivet("fleet", "init", "shop", "--host", newHost());
-    const { broker: url, updates, authorities: ca } = JSON.parse(await read("fleet.json"));
+    const { broker: url, registry, authorities: ca } = JSON.parse(await read("fleet.json"));
     const server = await FleetServer.start(path("server"));
-    t.teardown(() => server.stop());
-    // Started by root, nginx would change to a user who cannot read the directory.
-    const nginxFlags = [
-      "-e",
-      "stderr",
-      "-p",
-      path("server"),
-      "-c",
-      "nginx.conf",
-      "-g",
-      "master_process off;",
-    ];
-    const nginx = serve(t, cwd, "nginx", ...nginxFlags);
+    t.teardown(() => server.end());
+    await server.startRegistry();
     const logsIn = async (username: string, password: string): Promise<boolean> => {
       const client = await connectAsync(url, { ca, username, password, reconnectPeriod: 0 }, false).catch(
         () => null,
@@ -155,7 +136,6 @@ t.test(
     const passwordOf = async (site: string) => JSON.parse(await read(`secrets/${site}.site`)).password;
     const operator = (await read("secrets/operator.password")).trim();
     await until("the broker listens", DEADLINE_MS, async () => (await logsIn("operator", operator)) || null);
-    await until("nginx listens", DEADLINE_MS, () => statusOf(updates, ca).catch(() => null));
 
     await trivet("site", "create", "0421");
     await server.reload();
@@ -202,22 +182,14 @@ t.test(
           length: 1,
           0: { what: "apps/till", after: { currency: "SEK" } },
         });
-
-        await trivet("update", "create", "till.tvt", "till_3_all.deb");
-        t.match(await trivet("update", "add", "till.tvt"), {
-          code: 2,
-          stderr: /another artifact with the same name/,
-        });
       },
     );
 
-    await t.test("the web server serves only the artifacts, and only at the fleet's path", async (t) => {
-      const { origin } = new URL(updates);
-      t.strictSame((await readdir(path("server/updates"))).length, 2);
-      t.equal(await statusOf(`${updates}till.tvt`, ca), 200);
-      t.equal(await statusOf(updates, ca), 403);
-      for (const other of [`${origin}/till.tvt`, `${origin}/updates/till.tvt`, `${updates}..%2ftls.key`])
-        t.equal(await statusOf(other, ca), 404, other);
+    await t.test("the registry serves nothing to a stranger", async (t) => {
+      const [from = ""] = /https:[^ ]+sha256:[0-9a-f]+/.exec(await read("fleet.yaml")) ?? [];
+      t.equal(await statusOf(from, ca), 401);
+      t.equal(await statusOf(from.replace("//", `//0421:${await passwordOf("0421")}@`), ca), 200);
+      t.equal(await statusOf(`${registry}/tls.key`, ca), 404);
     });
 
     await t.test("rekey changes one password on the broker", async (t) => {
@@ -239,14 +211,13 @@ t.test(
       const docs = await readFile(projectPath("docs/fleet-server.md"), "utf8");
       const [command = "false"] = /^openssl req (?:.*\\\n)*.*/m.exec(docs) ?? [];
       await promisify(execFile)("sh", ["-ec", command], { cwd });
-      nginx.kill("SIGKILL");
-      await once(nginx, "exit");
-      serve(t, cwd, "nginx", ...nginxFlags);
+      await server.stopRegistry();
+      await server.startRegistry();
       const options = { ca, agent: false, servername: "new.example" };
       const [response] = await until("nginx has the new name", DEADLINE_MS, () =>
-        once(get(`${updates}till.tvt`, options), "response").catch(() => null),
+        once(get(`${registry}/v2/`, options), "response").catch(() => null),
       );
-      t.equal(response.resume().statusCode, 200);
+      t.equal(response.resume().statusCode, 401);
     });
   },
 );

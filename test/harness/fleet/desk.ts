@@ -11,7 +11,8 @@ import { KILL_WITH_PARENT } from "../agent-place.ts";
 import { AgentProcess } from "../agent-process.ts";
 import { BUNDLE } from "../bundle.ts";
 import { freePorts } from "../free-ports.ts";
-import { type Outcome, runTrivet, startTrivet } from "../run-trivet.ts";
+import { CONDA_BIN } from "../programs.ts";
+import { type Outcome, runTrivet, type StartOptions, startTrivet } from "../run-trivet.ts";
 import { DEADLINE_MS, until } from "../until.ts";
 import { FleetServer } from "./fleet-server.ts";
 
@@ -22,8 +23,13 @@ export const WAIT_MS = 2 * DEADLINE_MS;
 export class Desk {
   readonly directory: string;
 
-  constructor(directory: string) {
+  /** How this desk runs its commands. */
+  readonly options: StartOptions;
+
+  constructor(directory: string, options: StartOptions = {}) {
     this.directory = directory;
+    const PATH = `${CONDA_BIN}:${process.env["PATH"]}`;
+    this.options = { ...options, cwd: directory, env: { USER: "bo", HOME: directory, PATH, ...options.env } };
   }
 
   path(name: string): string {
@@ -36,10 +42,7 @@ export class Desk {
 
   /** Runs `trivet`. `line` is split at spaces, and `more` is not. */
   try(line: string, ...more: readonly string[]): Promise<Outcome> {
-    return runTrivet([...line.split(" "), ...more], {
-      cwd: this.directory,
-      env: { USER: "bo", HOME: this.directory },
-    });
+    return runTrivet([...line.split(" "), ...more], this.options);
   }
 
   /** Like `try`, but rejects if the command fails. Resolves with its output. */
@@ -61,7 +64,7 @@ export class Desk {
 
   /** Starts a command that runs until the test ends. Resolves with a function that returns its output so far. */
   start(t: Pick<Test, "teardown">, line: string): () => string {
-    const child = startTrivet(line.split(" "), { cwd: this.directory });
+    const child = startTrivet(line.split(" "), { ...this.options, timeoutMs: 0 });
     const exited = once(child, "exit");
     t.teardown(() => child.kill() && exited);
     let output = "";
@@ -81,19 +84,27 @@ export class Office extends Desk {
   #server: FleetServer | null = null;
 
   /** `sites` may end with flags for `site create`. */
-  static async open(t: Pick<Test, "teardown">, ...sites: readonly string[]): Promise<Office> {
-    const office = new Office(await mkdtemp(join(tmpdir(), "trivet-office-")));
+  static open(t: Pick<Test, "teardown">, ...sites: readonly string[]): Promise<Office> {
+    // The server's ports are fixed, so each test gets a loopback address of its own.
+    const address = `127.${randomInt(100, 200)}.${randomInt(256)}.${randomInt(1, 255)}`;
+    return Office.openAt(t, { address }, ...sites);
+  }
+
+  /** Like `open`, at a given address, which may be in another network namespace. */
+  static async openAt(
+    t: Pick<Test, "teardown">,
+    { address, ...options }: StartOptions & { readonly address: string },
+    ...sites: readonly string[]
+  ): Promise<Office> {
+    const office = new Office(await mkdtemp(join(tmpdir(), "trivet-office-")), options);
     t.teardown(async () => {
       await Promise.all(office.#boxes.filter(({ isRunning }) => isRunning).map((box) => box.kill()));
-      await office.#server?.stop();
+      await office.#server?.end();
       await rm(office.directory, { recursive: true, force: true, maxRetries: 10 });
     });
-    // The server's ports are fixed, so each test gets a loopback address of its own.
-    await office.run(
-      `fleet init shop --host 127.${randomInt(100, 200)}.${randomInt(256)}.${randomInt(1, 255)}`,
-    );
+    await office.run(`fleet init shop --host ${address}`);
     await office.run("site create", ...sites);
-    office.#server = await FleetServer.start(office.path("server"));
+    office.#server = await FleetServer.start(office.path("server"), options.enter);
     return office;
   }
 
@@ -149,6 +160,14 @@ export class Office extends Desk {
     // A site is degraded until the test creates the table that it captures.
     await this.until(`fleet status ${site}`, /health +(?:ok|degraded)\n.*boxes +3\n/s);
     return boxes;
+  }
+
+  /** Makes a key for an app's team, as docs/apps.md describes. Resolves with a CI job that has only that key. */
+  async hireTeam(app: string, ...flags: readonly string[]): Promise<Desk> {
+    const { file } = JSON.parse(await this.run(`app key ${app} --json`, ...flags));
+    await this.reloadBroker();
+    const directory = await mkdtemp(this.path(`${app}-team-`));
+    return new Desk(directory, { ...this.options, env: { TRIVET_APP_KEY: await this.read(file) } });
   }
 
   /** Gives a person a grant, as docs/remote-access.md describes. Resolves with that person's desk. */

@@ -1,7 +1,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { appendFileSync } from "node:fs";
-import { appendFile, readFile, writeFile } from "node:fs/promises";
+import { appendFileSync, closeSync, existsSync, openSync } from "node:fs";
+import { appendFile, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { KILL_WITH_PARENT } from "../agent-place.ts";
@@ -15,20 +15,55 @@ export class FleetServer {
   readonly #directory: string;
   #child: ChildProcess | null = null;
 
-  private constructor(directory: string) {
+  readonly #enter: readonly string[];
+  readonly #others: ChildProcess[] = [];
+
+  private constructor(directory: string, enter: readonly string[]) {
     this.#directory = directory;
+    this.#enter = enter;
   }
 
-  static async start(directory: string): Promise<FleetServer> {
+  /** `enter` is a command that runs a program in the server's network. */
+  static async start(directory: string, enter: readonly string[] = KILL_WITH_PARENT): Promise<FleetServer> {
     // Started by root, Mosquitto would change to a user who cannot read the directory.
     await appendFile(join(directory, "mosquitto.conf"), "user root\n");
     const path = join(directory, "broker.json");
     const config = JSON.parse(await readFile(path, "utf8"));
     config.mosquitto.splice(0, 1, ...KILL_WITH_PARENT, pathOf("mosquitto"));
     await writeFile(path, JSON.stringify(config));
-    const server = new FleetServer(directory);
+    const server = new FleetServer(directory, enter);
     await server.restart();
     return server;
+  }
+
+  /** Starts nginx and the registry, as the first lines of their files describe. */
+  async startRegistry(): Promise<void> {
+    const files = ["nginx.pid", "registry.sock"].map((name) => join(this.#directory, name));
+    for (const path of files) await rm(path, { force: true });
+    // Started by root, nginx would change to a user who cannot read the directory.
+    const nginx = ["-e", "stderr", "-p", this.#directory, "-c", "nginx.conf", "-g", "master_process off;"];
+    for (const command of [
+      [pathOf("nginx"), ...nginx],
+      [pathOf("docker-registry"), "serve", "registry.yml"],
+    ]) {
+      const [program = "", ...args] = [...this.#enter, ...command];
+      const log = openSync(logPath(`registry-${process.pid}.log`), "a");
+      this.#others.push(spawn(program, args, { cwd: this.#directory, stdio: ["ignore", log, log] }));
+      closeSync(log);
+    }
+    await until(
+      "the registry listens",
+      DEADLINE_MS,
+      async () => files.every((path) => existsSync(path)) || null,
+    );
+  }
+
+  async stopRegistry(): Promise<void> {
+    for (const child of this.#others.splice(0)) if (child.kill("SIGKILL")) await once(child, "exit");
+  }
+
+  async end(): Promise<void> {
+    await Promise.all([this.stop(), this.stopRegistry()]);
   }
 
   /** Resolves with the most memory that the gate and Mosquitto have each had, in MiB. */
@@ -45,7 +80,7 @@ export class FleetServer {
   async restart(signal: NodeJS.Signals = "SIGKILL"): Promise<void> {
     await this.stop(signal);
     const known = this.lines.length;
-    const [program = "", ...args] = [...KILL_WITH_PARENT, process.execPath, "broker.mjs"];
+    const [program = "", ...args] = [...this.#enter, process.execPath, "broker.mjs"];
     const child = spawn(program, args, { cwd: this.#directory, stdio: ["ignore", "ignore", "pipe"] });
     this.#child = child;
     createInterface({ input: child.stderr }).on("line", (line) => {

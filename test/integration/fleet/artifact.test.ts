@@ -121,19 +121,3 @@ t.test("parseTrustedKey() accepts keys from openssl", async (t) => {
   const { stdout } = await promisify(execFile)("openssl", ["genpkey", "-algorithm", "ed25519"]);
   t.equal(parseTrustedKey(stdout, "key").asymmetricKeyType, "ed25519");
 });
-
-t.test("update create refuses a workload whose image archive a box could not import", async (t) => {
-  const cwd = t.testdir({
-    "till_1.yaml": "apiVersion: v1\nkind: ConfigMap\nmetadata: { name: till }\n",
-    "junk.tar": "junk",
-    "manifest.json": "[]",
-    layer: "x".repeat(100_000),
-  });
-  const script =
-    "mkdir a:b; tar -czf ./a:b/till.tgz manifest.json; tar -cf other.tar layer; tar -c manifest.json layer | head -c 50000 > cut.tar";
-  await promisify(execFile)("sh", ["-ec", script], { cwd });
-  const build = (image: string) => runTrivet(["update", "create", "till.tvt", "till_1.yaml", image], { cwd });
-  for (const image of ["junk.tar", "other.tar", "cut.tar"])
-    t.match(await build(image), { code: 2, stderr: `${image} is not an image archive` });
-  t.match(await build("a:b/till.tgz"), { code: 0 });
-});

@@ -29,6 +29,7 @@ t.test("documents() misses none on a slow connection, because publish would over
       hasServer: false,
       grantKey: "",
       grants: [],
+      registry: null,
       updates: null,
       sites: {},
     },
@@ -69,6 +70,7 @@ t.test(
         hasServer: false,
         grantKey: "",
         grants: [],
+        registry: null,
         updates: null,
       },
       operators: [],
@@ -119,7 +121,7 @@ t.test("a connection that a second login has ended names that cause", async (t) 
   t.teardown(() => mosquitto.end());
   const fleet: Fleet = {
     ...{ fleet: "shop", broker: mosquitto.url, authorities: null, hasServer: false, grantKey: "" },
-    ...{ grants: [], updates: null, sites: {}, operators: [] },
+    ...{ grants: [], registry: null, updates: null, sites: {}, operators: [] },
   };
   const logIn = () => FleetBroker.open(fleet, accessTo(mosquitto.url), { user: "operator", password: "-" });
   const first = await logIn();
@@ -140,6 +142,7 @@ t.test("requests fail once the broker is gone, or a rollout would wait forever",
       hasServer: false,
       grantKey: "",
       grants: [],
+      registry: null,
       updates: null,
       sites: {},
     },

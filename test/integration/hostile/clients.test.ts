@@ -144,6 +144,7 @@ function openOperator(host: string): Promise<FleetBroker> {
       hasServer: false,
       grantKey: "",
       grants: [],
+      registry: null,
       updates: null,
       operators: [],
       sites: {},

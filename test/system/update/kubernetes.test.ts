@@ -1,16 +1,14 @@
-import { execFileSync } from "node:child_process";
 import { existsSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { requireTool } from "../../../agent/privileged/kubernetes-host/run-tool.ts";
-import type { FleetDocument, SoftwareEntry } from "../../../agent/services/fleet/document/fleet-document.ts";
+import type { FleetDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { makeKubernetesPackage } from "../../harness/archives.ts";
 import { makePackage } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { changesIn } from "../../harness/problems.ts";
 import { needPrograms, OLDER_CONDA_BIN } from "../../harness/programs.ts";
-import { projectPath } from "../../harness/project.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { Customer } from "../kubernetes/customer.ts";
 import { writeBusyboxImage } from "../kubernetes/images.ts";
@@ -21,7 +19,33 @@ import { SystemdSite, sh, WAIT_MS } from "./systemd-site.ts";
 needPrograms(join(OLDER_CONDA_BIN, "kubelet"));
 
 const RELEASE = "trixie+kubernetes";
-const CHART = projectPath("test/system/update/chart");
+
+const MENU = `apiVersion: apps/v1
+kind: Deployment
+metadata: { name: menu }
+spec:
+  replicas: 2
+  selector: { matchLabels: { app: menu } }
+  template:
+    metadata: { labels: { app: menu } }
+    spec:
+      terminationGracePeriodSeconds: 6
+      containers:
+        - name: menu
+          image: shop.example/menu:2
+          command: [httpd, -f, -p, "8080", -h, /]
+          readinessProbe: { tcpSocket: { port: 8080 }, periodSeconds: 1 }
+          lifecycle: { preStop: { exec: { command: [sleep, "5"] } } }
+---
+apiVersion: v1
+kind: Service
+metadata: { name: menu }
+spec: { type: NodePort, selector: { app: menu }, ports: [{ port: 80, targetPort: 8080, nodePort: 30080 }] }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: { name: menu }
+spec: { maxUnavailable: 1, selector: { matchLabels: { app: menu } } }`;
 
 /** A pod on every box that its disruption budget never lets go. */
 const PINNED = `apiVersion: apps/v1
@@ -43,7 +67,7 @@ kind: PodDisruptionBudget
 metadata: { name: pinned }
 spec: { maxUnavailable: 0, selector: { matchLabels: { app: pinned } } }`;
 
-t.test("a site without a registry updates its workload and its Kubernetes", async (t) => {
+t.test("a site updates its Kubernetes", async (t) => {
   const machines = await DebianHosts.boot(4, RELEASE);
   t.teardown(() => machines.end());
   const [desk, ...hosts] = machines.hosts as [DebianHost, DebianHost, ...DebianHost[]];
@@ -65,17 +89,7 @@ t.test("a site without a registry updates its workload and its Kubernetes", asyn
   const step = stepsOf(t);
   const kubectl = (command: string) => sh(hosts[0], `trivet kubectl ${command}`);
   const askMenu = async ({ place }: DebianHost = hosts[0]) =>
-    (await customer.ask(`http://${place.address}:30080/`, { timeoutMs: 5_000 })).trim();
-  const render = (version: string, values = "") => {
-    writeBusyboxImage(office.path("menu.tar"), `shop.example/menu:${version}`, version);
-    const flags = [
-      "--include-crds",
-      "--set",
-      `image=shop.example/menu:${version},dish=dish-${version}${values}`,
-    ];
-    writeFileSync(office.path("menu.yaml"), execFileSync(requireTool("helm"), ["template", CHART, ...flags]));
-    return office.build("menu", version, "menu.yaml", "menu.tar", "--number", version);
-  };
+    (await customer.ask(`http://${place.address}:30080/version`, { timeoutMs: 5_000 })).trim();
   /** Publishes the software, and waits until every box reports this state, with a note that matches. */
   const publish = async (
     software: NonNullable<FleetDocument["software"]>,
@@ -84,7 +98,6 @@ t.test("a site without a registry updates its workload and its Kubernetes", asyn
   ): Promise<void> => {
     const version = await office.publish({
       settings: { "update-rate": 100_000_000 },
-      apps: { menu: { currency: "EUR" } },
       software,
     });
     await site.untilAll(
@@ -95,56 +108,15 @@ t.test("a site without a registry updates its workload and its Kubernetes", asyn
         note.test(changesIn(fleet.problems).join("\n")),
     );
   };
-  const names = (kinds: string) =>
-    kubectl(`get -n shop ${kinds} -o name`).then((text) =>
-      text.replace(/^.*\//gm, "").split("\n").filter(Boolean),
-    );
   const cordoned = () => kubectl("get nodes --field-selector spec.unschedulable=true -o name");
-  let menu: SoftwareEntry;
 
-  await step("a rendered Helm chart runs with its image and its app's configuration", async (t) => {
-    await kubectl("create namespace shop");
-    await kubectl("create -n shop configmap by-hand");
-    await publish({ menu: await render("1") }, "applied");
-    t.equal(await kubectl("get -n shop deployment menu -o jsonpath={.status.availableReplicas}"), "2");
-    t.equal(await eventually("the Service responds", () => askMenu()), "1 EUR");
-  });
-
-  await step("the next release replaces it, and what it lacks is pruned, except for claims", async (t) => {
-    menu = await render("2");
-    await publish({ menu }, "applied");
-    t.strictSame([await names("dishes"), await names("pvc")], [["dish-2"], ["dish-1", "dish-2"]]);
-    t.ok(await eventually("the new pods respond", async () => (await askMenu()) === "2 EUR"));
-    for (const host of hosts) t.equal(await sh(host, "ls /var/lib/trivet-images | wc -l"), "1");
-  });
-
-  await step("a faulty manifest changes nothing", async (t) => {
-    const generation = () => kubectl("get -n shop deployment menu -o jsonpath={.metadata.generation}");
-    const before = await generation();
-    await publish({ menu: await render("3", ",replicas=-1") }, "failed", /menu failed: 3: .*spec.replicas/);
-    t.strictSame([await generation(), await names("dishes")], [before, ["dish-2"]]);
-  });
-
-  await step("a release that does not become ready is rolled back", async (t) => {
-    await publish(
-      { menu: await render("4", ",server=missing") },
-      "failed",
-      /^software\/menu failed: 4: Deployment menu: its new pods are not ready$/,
-    );
-    t.equal(await kubectl("get -n shop deployment menu -o jsonpath={..image}"), "shop.example/menu:2");
-    t.equal(await kubectl("get -n shop pod ledger-0 -o jsonpath={.spec..image}"), "shop.example/menu:2");
-    t.strictSame([await names("dishes"), await askMenu()], [["dish-2"], "2 EUR"]);
-    await publish({ menu }, "applied");
-  });
-
-  await step("drift is corrected", async (t) => {
-    await kubectl("delete -n shop dish dish-2");
-    // The hourly run also happens whenever the controllers move.
-    await sh(
-      await site.untilOne("a follower", ({ raft }) => raft.role === "follower"),
-      "trivet node transfer",
-    );
-    t.ok(await eventually("the object is back", async () => (await names("dishes")).length === 1));
+  await step("a Service runs", async (t) => {
+    writeBusyboxImage(office.path("menu.tar"), "shop.example/menu:2", "2");
+    await hosts[0].put(office.path("menu.tar"), "var/lib/trivet-images/menu.tar");
+    await hosts[0].write("root/menu.yaml", MENU);
+    await kubectl("apply -f /root/menu.yaml");
+    await kubectl("rollout status deployment/menu");
+    t.equal(await eventually("the Service responds", () => askMenu()), "2");
   });
 
   const upgrade = await office.build("trivet-kubernetes", newer.version, newer.path);
@@ -152,7 +124,7 @@ t.test("a site without a registry updates its workload and its Kubernetes", asyn
     await hosts[0].write("root/pinned.yaml", PINNED);
     await kubectl("apply -f /root/pinned.yaml");
     await kubectl("rollout status deployment/pinned");
-    await publish({ menu, "trivet-kubernetes": upgrade }, "applying", /updating: \S+ preparing/);
+    await publish({ "trivet-kubernetes": upgrade }, "applying", /updating: \S+ preparing/);
     const node = await eventually("a node is cordoned", async () => (await cordoned()) || null);
     await site.untilOne(
       "the drain has timed out",
@@ -205,14 +177,7 @@ t.test("a site without a registry updates its workload and its Kubernetes", asyn
   await step("Kubernetes does not go back a minor version", async (t) => {
     writeFileSync(office.path("stand-in.deb"), "");
     const back = await office.build("trivet-kubernetes", older.version, "stand-in.deb");
-    await publish({ menu, "trivet-kubernetes": back }, "failed", /Kubernetes cannot go back from 1\.\d+ to/);
+    await publish({ "trivet-kubernetes": back }, "failed", /Kubernetes cannot go back from 1\.\d+ to/);
     t.equal(await cordoned(), "");
-  });
-
-  await step("a workload that the document no longer names is removed", async (t) => {
-    await publish({ "trivet-kubernetes": upgrade }, "applied");
-    t.strictSame(await names("deployments,services,dishes,secrets,pdb"), []);
-    t.ok((await names("configmaps")).includes("by-hand"), "what existed before the workload stays");
-    t.strictSame(await names("pvc"), ["dish-1", "dish-2", "dish-4"]);
   });
 });

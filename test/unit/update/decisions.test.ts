@@ -23,8 +23,6 @@ import {
 import { planRestart } from "../../../agent/services/update/plan.ts";
 import { planMinorUpgrade, whyOutsideWindow } from "../../../agent/services/update/readiness.ts";
 import { parseState, withFailure } from "../../../agent/services/update/site-state.ts";
-import { appSecrets, readObjects, rolloutState } from "../../../agent/services/update/workload-objects.ts";
-import { accessSecrets } from "../../../agent/services/update/workload-tokens.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { MANIFEST } from "../../harness/fleet/sample-release.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
@@ -194,64 +192,6 @@ t.test(
   },
 );
 
-t.test("a rollout of pods is complete when kubectl says so", async (t) => {
-  const stateOf = (spec: object, status: object) =>
-    rolloutState(
-      JSON.stringify({ metadata: { generation: 2 }, spec, status: { observedGeneration: 2, ...status } }),
-    );
-  const deployment = (status: object) =>
-    stateOf({ replicas: 2 }, { replicas: 2, updatedReplicas: 2, availableReplicas: 2, ...status });
-  t.equal(deployment({}), "complete");
-  for (const status of [
-    { observedGeneration: 1 },
-    { replicas: 3 },
-    { updatedReplicas: 1 },
-    { availableReplicas: 1 },
-  ])
-    t.equal(deployment(status), "running", JSON.stringify(status));
-  t.equal(deployment({ replicas: 3, conditions: [{ reason: "ProgressDeadlineExceeded" }] }), "failed");
-  const daemons = (numberAvailable: number) =>
-    stateOf({}, { desiredNumberScheduled: 3, updatedNumberScheduled: 3, numberAvailable });
-  t.strictSame([daemons(3), daemons(2)], ["complete", "running"]);
-});
-
-t.test("an app becomes a Secret only where a workload refers to it", async (t) => {
-  const pod = {
-    apiVersion: "v1",
-    kind: "Pod",
-    metadata: { name: "p", namespace: "shop" },
-    spec: { secretName: "trivet-app-till" },
-  };
-  const [secret, ...others] = appSecrets([pod], {
-    till: { vat: 7, printer: {} },
-    til: {},
-    bank: { pin: "1" },
-  });
-  t.strictSame(
-    [secret?.metadata, Object.keys(Object(secret?.["data"])), others],
-    [{ name: "trivet-app-till", namespace: "shop" }, ["vat", "config.json"], []],
-  );
-});
-
-t.test("a workload gets one access Secret for each namespace and role, but never for admin", async (t) => {
-  const pod = (namespace: string, role: string) => ({
-    ...{ apiVersion: "v1", kind: "Pod", metadata: { name: "p", namespace } },
-    spec: { secretName: `trivet-access-${role}` },
-  });
-  const secrets = accessSecrets([
-    pod("a", "writer"),
-    pod("a", "writer"),
-    pod("a", "reader"),
-    pod("b", "writer"),
-  ]);
-  t.strictSame(
-    secrets.map(({ metadata }) => `${metadata.namespace}/${metadata.name}`),
-    ["a/trivet-access-writer", "a/trivet-access-reader", "b/trivet-access-writer"],
-  );
-  t.throws(() => accessSecrets([pod("a", "admin")]), { code: "workload-failed" });
-  t.strictSame(accessSecrets([pod("a", "volume")]), [], "other names are the workload's own");
-});
-
 t.test(
   "settings that have failed on one box are tried again only with other values or a new attempt",
   async (t) => {
@@ -305,11 +245,9 @@ t.test("a rollout changes the tokens only at the sites that it has reached", asy
 });
 
 t.test("trivet update create and trivet update add", async (t) => {
-  const map = "apiVersion: v1\nkind: ConfigMap\nmetadata: { name: a }\n";
   const cwd = t.testdir({
-    "menu_31.yaml": `---\n# empty\n---\n${map}mode: 0644\nday: 2027-01-01\n`,
-    "hook_1.yaml": map.replace("name: a", 'name: a, annotations: { "helm.sh/hook": test }'),
-    "nameless_1.yaml": "apiVersion: v1\nkind: Pod\n",
+    "menu_31_all.deb": "",
+    "menu_31.tar": "",
     "till_12_arm64.deb": "",
     "fleet.yaml": "# All shops.\nfleet: shop\napps:\n  till: { vat: 7 } # since July\n",
   });
@@ -317,10 +255,8 @@ t.test("trivet update create and trivet update add", async (t) => {
   const build = (file: string) =>
     run("update", "create", `${file.split("_")[0]}.tvt`, file, "--key", "artifact.key");
   await run("key", "create", "--signing", "artifact.key");
-  t.match(await build("hook_1.yaml"), { code: 2, stderr: /ConfigMap a is a Helm hook.*--no-hooks/ });
-  t.match(await build("nameless_1.yaml"), { code: 2, stderr: /object 1 lacks/ });
-  t.match(await build("menu_31.yaml"), { code: 0, stdout: /^menu 31, for any board\n {2}kind workload/ });
-  t.match(await readObjects(join(cwd, "menu.tvt")), [{ mode: 0o644, day: "2027-01-01" }]);
+  t.match(await build("menu_31.tar"), { code: 2, stderr: /use trivet app deploy/ });
+  t.match(await build("menu_31_all.deb"), { code: 0, stdout: /^menu 31, for any board/ });
   t.match((await build("till_12_arm64.deb")).stdout, /^till 12, for arm64\n {2}kind packages/);
   for (const name of ["menu", "till", "till"])
     t.equal((await run("update", "add", `${name}.tvt`, "--at", "https://files.example/")).code, 0);

@@ -30,7 +30,6 @@ function plan(wanted: readonly Release[], present: readonly Release[]): readonly
   const { candidates } = planUpdates({
     state: parseState(undefined),
     wanted,
-    site: null,
     channelExpiresMs: null,
     node: { id: "a", name: "a" } as AgentStatus["node"],
     packages,

@@ -1,8 +1,0 @@
-apiVersion: apiextensions.k8s.io/v1
-kind: CustomResourceDefinition
-metadata: { name: dishes.shop.example }
-spec:
-  group: shop.example
-  scope: Namespaced
-  names: { kind: Dish, plural: dishes }
-  versions: [{ name: v1, served: true, storage: true, schema: { openAPIV3Schema: { type: object } } }]
