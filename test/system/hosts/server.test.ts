@@ -15,7 +15,7 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
   const [office, box] = machines.hosts as [DebianHost, DebianHost];
   const deb = makePackage("deb");
   for (const host of machines.hosts) await host.put(deb, "root/trivet.deb");
-  await office.download("mosquitto", "nginx");
+  await office.download("mosquitto", "nginx", "docker-registry");
   await sh(office, "dpkg-deb --extract /root/trivet.deb /; useradd --create-home ana");
   /** Runs a script as an operator who lets no other user read anything. */
   const atDesk = async (script: string): Promise<string> => {
@@ -30,12 +30,12 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
   await t.test("it says why it cannot", async (t) => {
     await t.rejects(atDesk("server/install.sh"), /Run this script as root/);
     await sh(office, "systemd-run --unit=blocker --socket-property=ListenStream=8443 sleep infinity");
-    await t.rejects(install(), /Address already in use.*trivet-updates.service does not start/s);
+    await t.rejects(install(), /Address already in use.*trivet-web.service does not start/s);
     await sh(office, "systemctl stop blocker.socket");
   });
 
   await t.test("it starts our two servers, and not those of the packages", async (t) => {
-    t.match(await install(), /The broker and the web server are running/);
+    t.match(await install(), /The broker and the registry are running/);
     await atDesk("mkdir ../other; cd ../other; trivet fleet init other --host other.example");
     await t.rejects(sh(office, "/home/ana/other/server/install.sh"), /the server of another fleet/);
     await office.shutDown();

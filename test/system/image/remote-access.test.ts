@@ -91,7 +91,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
   const dhcp = new AddressServer(router.place, {});
   t.teardown(() => dhcp.end());
   await putBehindNat(office, router);
-  await office.download("mosquitto", "nginx");
+  await office.download("mosquitto", "nginx", "docker-registry");
   await office.boot();
 
   const [home, bin] = [office.pathOf(FLEET), newDirectory("bin")];
@@ -166,9 +166,10 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
     for (const nth of [1, 2, 3, 4]) await prepareCard(nth);
     await Promise.all([1, 2, 3].map((nth) => plugIn(machines, box(nth))));
     await untilShown("trivet fleet status", /^0421 +ok +applied +- +- +3 /m);
-    await cp(projectPath("examples/till.yaml"), join(home, "till_1.yaml"));
+    await cp(projectPath("examples/till.yaml"), join(home, "till.yaml"));
     writeNodeImage(join(home, "till.tar"), "node:24-alpine");
-    await type("trivet update deploy till_1.yaml till.tar --soak 0s");
+    await type("trivet fleet publish");
+    await type("trivet app deploy till.yaml till.tar --namespace default --soak 0s");
     await customer.buy();
     await t.rejects(
       type(`curl --max-time 3 http://${SUBNET}.50:30080/sales`),

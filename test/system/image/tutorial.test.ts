@@ -31,8 +31,9 @@ const [QUERY = "false"] =
 const [SUBNET, OFFICE, BOOT_PARTITION, FLEET] = ["192.168.1", "office.example", "/media/bootfs", "root/shop"];
 const WAIT_MS = 900_000;
 const POLL_MS = 5_000;
-/** There is no registry here, so the till's image is made from this machine's Node. */
-const SHELL = `cd /${FLEET}; sudo() { "$@"; }; skopeo() { cp /root/node.tar till.tar; }`;
+const SHELL = `cd /${FLEET}; sudo() { "$@"; }`;
+/** Docker Hub cannot be reached here, so the till's image is made from this machine's Node. */
+const SKOPEO = `#!/bin/bash\nexec /usr/bin/skopeo "\${@/#docker:*node:24-alpine/docker-archive:/root/node.tar}"\n`;
 
 t.test("the tutorial leads from blank cards to a running app", async (t) => {
   const card = new Card((await buildImage()).image);
@@ -44,15 +45,16 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
   t.teardown(() => router.end());
 
   // This is what the tutorial asks its reader to have.
-  await office.download("mosquitto", "nginx", "curl");
+  await office.download("mosquitto", "nginx", "docker-registry", "curl", "skopeo");
   await office.boot();
   await office.put(join(await buildRelease(), "trivet_0.1.0_all.deb"), "root/trivet.deb");
   await office.run(
     "sh",
     "-ec",
-    `dpkg-deb -x /root/trivet.deb /; apt-get install -qq --no-install-recommends curl; mkdir /${FLEET}`,
+    `dpkg-deb -x /root/trivet.deb /; apt-get install -qq --no-install-recommends curl skopeo; mkdir -p /${FLEET}/till`,
   );
   await appendFile(office.pathOf("etc/hosts"), `${office.place.address} ${OFFICE}\n`);
+  await writeFile(office.pathOf("usr/local/bin/skopeo"), SKOPEO, { mode: 0o755 });
   writeNodeImage(office.pathOf("root/node.tar"), "node:24-alpine");
 
   const typed = new Set<string>();
@@ -117,9 +119,9 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
 
   const till = await readFile(projectPath("examples/till.yaml"), "utf8");
   await step("the till is installed, and sells", async (t) => {
-    await writeFile(office.pathOf(`${FLEET}/till_1.yaml`), till);
-    await type("skopeo");
-    t.match(await type("till_1.yaml"), "All sites are updated.");
+    await writeFile(office.pathOf(`${FLEET}/till/till.yaml`), till);
+    await type("fleet publish");
+    t.match(await type("app deploy"), "All sites are updated.");
     await sell("Thank you!");
   });
 
@@ -134,9 +136,11 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
 
   await step("the till takes an update", async (t) => {
     const [, before = "", after = ""] = /^-(.*)\n\+(.*)$/m.exec(blocks("diff").join("")) ?? [];
-    await writeFile(office.pathOf(`${FLEET}/till_2.yaml`), till.replace(before.trim(), after.trim()));
-    t.match(await type("till_2.yaml"), "All sites are updated.");
+    await writeFile(office.pathOf(`${FLEET}/till/till.yaml`), till.replace(before.trim(), after.trim()));
+    t.match(await type("app deploy"), "All sites are updated.");
     await sell("See you soon!");
+    t.match(await type("app rollback"), "All sites are updated.");
+    await sell("Thank you!");
   });
 
   await step("head office gets every sale", async (t) => {
