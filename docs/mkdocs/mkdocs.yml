@@ -60,6 +60,7 @@ nav:
           - The fleet's server: fleet-server.md
           - Head office: head-office.md
           - Remote access: remote-access.md
+          - Apps: apps.md
           - Updates: updates.md
           - Patches: patches.md
           - Firmware: firmware.md

@@ -12,9 +12,8 @@ import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { APP_ROLES, type CatalogEntry } from "../../services/apps/format/catalog.ts";
 import { isSecret, listSealed } from "../../services/apps/format/placeholders.ts";
-import { seal, wrapSealingKeys } from "../../services/apps/format/sealing.ts";
+import { seal } from "../../services/apps/format/sealing.ts";
 import { formatKeyLine, parseTrustedKey } from "../../services/fleet/signature.ts";
-import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { publicPem } from "../fleet/broker/with-broker.ts";
 import { recordAtDesk } from "../fleet/directory/desk-log.ts";
 import { FLEET_FILE, type Fleet, knownFleet, knownSite, toText } from "../fleet/directory/fleet-file.ts";
@@ -93,7 +92,8 @@ function readLimits({ name, entry: { team } }: PublishedApp, args: ParsedArgumen
   };
 }
 
-async function createKey(session: Session, 
+async function createKey(
+  session: Session,
   app: PublishedApp,
   name: string,
   entry: Required<Pick<CatalogEntry, "team">> & CatalogEntry,
@@ -156,10 +156,7 @@ export function rekeySealing(args: ParsedArguments): Promise<void> {
     const pems = `${next}${readTextFile(SEALING_KEY)}`;
     await recordAtDesk("key replaced", { key: "sealing" });
     await replaceFileAt(SEALING_KEY, pems, SECRET_MODE);
-    for (const [site, { key }] of Object.entries(fleet.sites)) {
-      const own = { fleet: fleet.fleet, site, identity: parseTrustedKey(key, FLEET_FILE) };
-      await session.broker.send(fleetTopics(own).sealingKeys, wrapSealingKeys(pems, own), true);
-    }
+    await session.sendSealingKeys();
     await session.publishCatalog({});
     const secrets = [];
     for (const name of session.names) secrets.push(...(await listSecrets(await session.open(name))));

@@ -1,5 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
@@ -10,15 +11,16 @@ import {
   parseCatalog,
   signCatalog,
 } from "../../services/apps/format/catalog.ts";
-import { REGISTRY_LOGIN, seal } from "../../services/apps/format/sealing.ts";
+import { REGISTRY_LOGIN, seal, wrapSealingKeys } from "../../services/apps/format/sealing.ts";
 import type { BrokerUrl } from "../../services/fleet/broker-url.ts";
-import { formatKeyLine, keyOfLine } from "../../services/fleet/signature.ts";
+import { formatKeyLine, keyOfLine, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { followSuccessions } from "../../services/fleet/succession.ts";
 import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { Copy } from "../fleet/broker/published.ts";
 import { withBrokerLogin } from "../fleet/broker/with-broker.ts";
-import { readSealingKeys } from "../fleet/directory/secrets.ts";
+import { FLEET_FILE } from "../fleet/directory/fleet-file.ts";
+import { readSealingKeys, SEALING_KEY } from "../fleet/directory/secrets.ts";
 import { Repository, readSitesLogin } from "../fleet/registry.ts";
 import { nextVersion } from "../fleet/signers.ts";
 import { PublishedApp } from "./published-app.ts";
@@ -94,8 +96,10 @@ export class Session {
     const { broker, shipper } = this;
     const retained = await broker.retainedOn(this.#copy.topic);
     const newest = this.#copy.update(retained);
-    if (shipper.app === null && newest !== null && !retained?.equals(newest.bytes))
+    if (shipper.app === null && newest !== null && !retained?.equals(newest.bytes)) {
+      if (readSealingKeys().length > 1) await this.sendSealingKeys();
       await broker.retain(this.#copy, newest.bytes);
+    }
     if (newest !== null || (shipper.app === null && retained === null)) return this;
     throw new TrivetError(
       "untrusted",
@@ -103,6 +107,15 @@ export class Session {
         ? "The list of apps on the broker is not signed with this artifact key. Use the fleet's current one."
         : "The broker has no valid list of apps. The operator publishes it again with trivet app list.",
     );
+  }
+
+  /** Retains the sealing keys for each site. A site needs that only if the key has changed since it was enrolled. */
+  async sendSealingKeys(): Promise<void> {
+    const [{ fleet, sites }, pems] = [this.shipper.fleet, readTextFile(SEALING_KEY)];
+    for (const [site, { key }] of Object.entries(sites)) {
+      const own = { fleet, site, identity: parseTrustedKey(key, FLEET_FILE) };
+      await this.broker.send(fleetTopics(own).sealingKeys, wrapSealingKeys(pems, own), true);
+    }
   }
 
   /** Replaces entries of the catalog, and brings the rest of it up to date with the fleet's directory. Hold the directory's lock. */

@@ -10,7 +10,7 @@ import type { Task } from "../../../platform/async/scope.ts";
 import { isTrivetError, messageOf, unlessInvalid } from "../../../platform/trivet-error.ts";
 import { readTrust } from "../../fleet/artifact-policy.ts";
 import { refused } from "../../fleet/document/fleet-document.ts";
-import { formatKeyLine, keyOfLine } from "../../fleet/signature.ts";
+import { formatKeyLine, idOfKey, keyOfLine } from "../../fleet/signature.ts";
 import type { AppMessage, AppsInput, AppsLink } from "../../fleet/site/apps-link.ts";
 import { changeProblem } from "../../fleet/site/change-problems.ts";
 import { CATALOG, FLEET_OBJECTS } from "../../fleet/site/fleet-objects.ts";
@@ -158,13 +158,10 @@ export class SiteApps implements AppsLink {
           ...this.#summarize(app),
           ...(refusal && { refusal }),
         };
-        const text = JSON.stringify([report, entry.team?.keys, keys.length, enrolment.joinId]);
+        const readers = [...this.#artifactKeys, ...(entry.team?.keys ?? []).map(({ key }) => keyOfLine(key))];
+        const text = JSON.stringify([report, [...keys, ...readers].map(idOfKey)]);
         let signed = this.#signed.get(name);
         if (signed?.text !== text) {
-          const readers = [
-            ...this.#artifactKeys,
-            ...(entry.team?.keys ?? []).map(({ key }) => keyOfLine(key)),
-          ];
           signed = { text, bytes: signAppReport(report, enrolment.fleet, keys, readers) };
           this.#signed.set(name, signed);
         }
