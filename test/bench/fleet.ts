@@ -17,6 +17,7 @@ import { Mosquitto } from "../harness/mosquitto.ts";
 import { selfSigned } from "../harness/self-signed.ts";
 import { testScope } from "../harness/test-scope.ts";
 import { until } from "../harness/until.ts";
+import { rollOutApps } from "./fleet-apps.ts";
 
 /**
  * Measures the load that a fleet puts on its broker. Many sites, each with an agent's uplink, run in this process against one Mosquitto
@@ -128,16 +129,19 @@ const say = (what: string, figure: string): void => console.log(`| ${what} | ${f
 
 console.log(`\n${SITES} sites, one Mosquitto\n\n| | |\n|---|---|`);
 let version = 0;
-for (const [how, address] of [
-  ["without TLS", url],
-  ["with TLS", `mqtts://127.0.0.1:${secure}`],
-] as const) {
+// `--apps` measures only the rollouts of apps.
+for (const [how, address] of process.argv.includes("--apps")
+  ? []
+  : [
+      ["without TLS", url],
+      ["with TLS", `mqtts://127.0.0.1:${secure}`],
+    ]) {
   const all = (): Promise<true> =>
     until("all are connected", WAIT_MS, async () => (connected() === SITES ? true : null));
   say(
     `all connect at once, ${how}`,
     await timed(async () => {
-      for (const site of names) enter(site, address);
+      for (const site of names) enter(site, `${address}`);
       await all();
     }),
   );
@@ -166,3 +170,4 @@ for (const [how, address] of [
 }
 await broker.end();
 await rm(directory, { recursive: true });
+await rollOutApps(names, say);

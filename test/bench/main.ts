@@ -61,6 +61,7 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
   goals: { about: "the time goals of the scenarios in the tests", script: "goals.js" },
   memory: { about: "memory, when idle and after load", script: "memory.js" },
   idle: { about: "CPU, wake-ups and traffic of three idle agents", script: "idle.js" },
+  deploy: { about: "the bytes and the time that a release of an app takes at a site", script: "deploy.js" },
   fleet: { about: "10,000 sites and their broker", script: "fleet.js" },
   tunnel: { about: "the latency and the throughput of remote access", script: "tunnel.js" },
   encryption: { about: "the cost of encryption", script: "encryption.js" },

@@ -6,18 +6,34 @@ import { projectPath } from "../../harness/project.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { writeBusyboxImage } from "../kubernetes/images.ts";
 import { type Box, eventually, Shop } from "../kubernetes/shop.ts";
-import type { VirtualHost } from "../network/virtual-network.ts";
+import { inNetwork, OFFICE, putBehindNat } from "../network/nat.ts";
+import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
 
 const COMMAND_MS = 1_200_000;
 export const QUICKLY = ["--steps=100", "--soak=0s"];
 
-/** Site 0421 with real Kubernetes, and a head office with the fleet's own server. Site 0007 is enrolled, but has no box. */
-export async function openScene(t: Test, names: readonly string[]) {
+/** Site 0421 with real Kubernetes behind NAT, and a head office with the fleet's own server. Site 0007 is enrolled, but has no box. */
+export async function openScene(t: Pick<Test, "teardown">, names: readonly string[]) {
   needPrograms("helm", "skopeo");
   const shop = await Shop.open(names);
   t.teardown(() => shop.close());
-  const { address, enter } = shop.network.hosts.at(-1) as VirtualHost;
-  const office = await Office.openAt(t, { address, enter, timeoutMs: COMMAND_MS }, "0421", "0007");
+  const internet = await VirtualNetwork.create(1, "10.78.0");
+  t.teardown(() => internet.remove());
+  const [router, outside] = [shop.network.hosts.at(-1), internet.hosts[0]] as [VirtualHost, VirtualHost];
+  await putBehindNat(outside, router);
+  for (const host of shop.network.hosts.slice(0, -1))
+    await inNetwork(host, `ip route add ${OFFICE} via ${router.address}`);
+  /** Resolves with the bytes that have crossed the router in both directions, including the headers of TCP, IP and Ethernet. */
+  const countBytes = async (): Promise<number> => {
+    const [{ stats64 }] = JSON.parse((await inNetwork(router, "ip -json -statistics link show wan")).stdout);
+    return stats64.rx.bytes + stats64.tx.bytes;
+  };
+  const office = await Office.openAt(
+    t,
+    { address: OFFICE, enter: outside.enter, timeoutMs: COMMAND_MS },
+    "0421",
+    "0007",
+  );
   await office.server.startRegistry();
   await cp(office.path("secrets/artifact.key.pem"), office.path("keys/shop.pem"));
   const boot = (box: Box) =>
@@ -40,7 +56,7 @@ export async function openScene(t: Test, names: readonly string[]) {
       if (answer !== wanted) throw new Error(answer);
       return true;
     });
-  return { shop, office, box, boot, ask, untilAnswer };
+  return { shop, office, box, boot, ask, untilAnswer, countBytes };
 }
 
 /** Gives a desk the chart `menu` and its image. Resolves with a function that deploys them with further flags. */

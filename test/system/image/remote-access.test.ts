@@ -2,7 +2,7 @@ import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { appendFile, cp, mkdir, readdir, writeFile } from "node:fs/promises";
-import { basename, join } from "node:path";
+import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { chromium } from "playwright-core";
@@ -14,6 +14,7 @@ import { projectPath } from "../../harness/project.ts";
 import { type DebianHost, DebianHosts, debian } from "../hosts/debian-hosts.ts";
 import { writeNodeImage } from "../kubernetes/images.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
+import { inNetwork, OFFICE, putBehindNat } from "../network/nat.ts";
 import { buildImage } from "../release.ts";
 import { AddressServer } from "./address-server.ts";
 import { Card } from "./card.ts";
@@ -26,26 +27,9 @@ needPrograms("dnsmasq", "ssh", "ssh-keygen", "helm", "kubectl", "chromium");
  * uses this machine's kubectl, helm, ssh and Chromium, in head office's network.
  */
 const run = promisify(execFile);
-const [SUBNET, OFFICE, FLEET] = ["192.168.1", "203.0.113.1", "root/shop"];
+const [SUBNET, FLEET] = ["192.168.1", "root/shop"];
 const [WAIT_MS, POLL_MS] = [900_000, 3_000];
 const HEALTHY = /^0421 +ok +applied +[\d-]+T[\d:]+Z +- +3 /m;
-
-function inNetwork({ place }: DebianHost, script: string): Promise<{ readonly stdout: string }> {
-  return run("nsenter", [`--net=${place.namespace}`, "sh", "-ec", script]);
-}
-
-/** Takes head office off the shop's network, and connects it to the outer side of `router`. */
-async function putBehindNat(office: DebianHost, router: DebianHost): Promise<void> {
-  await inNetwork(
-    office,
-    `ip link delete eth0; ip link add wan type veth peer name wan netns ${basename(router.place.namespace)}; ip address add ${OFFICE}/24 dev wan; ip link set wan up`,
-  );
-  await inNetwork(
-    router,
-    `ip address add 203.0.113.2/24 dev wan; ip link set wan up; sysctl -qw net.ipv4.ip_forward=1
-    nft 'table ip router { chain out { type nat hook postrouting priority 100; oifname wan masquerade; }; chain pass { type filter hook forward priority 0; iifname wan ct state new drop; }; }'`,
-  );
-}
 
 /** A customer in the shop who buys something every second, and repeats each request until the till confirms it. */
 class Customer {
@@ -58,7 +42,7 @@ class Customer {
 
   async buy(): Promise<void> {
     const request = `curl -fsS --max-time 5 -X PUT -d 250 http://${SUBNET}.50:30080/sales/receipt-${this.sold + 1}`;
-    await eventually("a sale", () => inNetwork(this.#router, request), WAIT_MS);
+    await eventually("a sale", () => inNetwork(this.#router.place, request), WAIT_MS);
     this.sold++;
   }
 
@@ -90,7 +74,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
   const box = (nth: number) => boxes[nth - 1] as DebianHost;
   const dhcp = new AddressServer(router.place, {});
   t.teardown(() => dhcp.end());
-  await putBehindNat(office, router);
+  await putBehindNat(office.place, router.place);
   await office.download("mosquitto", "nginx", "docker-registry");
   await office.boot();
 

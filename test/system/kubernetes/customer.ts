@@ -15,7 +15,7 @@ const RELAY = `net.createServer((near) => near.on("error", () => {}).once("reada
 
 interface Asking {
   readonly method?: string;
-  readonly body?: string;
+  readonly body?: string | Buffer;
   readonly headers?: Readonly<Record<string, string>>;
   readonly tls?: ConnectionOptions;
   readonly timeoutMs?: number;

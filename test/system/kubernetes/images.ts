@@ -19,14 +19,15 @@ export function writeBusyboxImage(file: string, tag = BUSYBOX, version = ""): vo
   });
 }
 
-/** Writes an image with the Node that runs this test. */
-export function writeNodeImage(file: string, tag: string): void {
-  writeProgramImage(file, tag, process.execPath);
+/** Writes an image with the Node that runs this test. The directory `app` becomes its `/app`. */
+export function writeNodeImage(file: string, tag: string, app?: string): void {
+  writeProgramImage(file, tag, process.execPath, app);
 }
 
 /** Writes an image with the program at `path`, and the libraries that Node needs. Those include the loader and libc. */
-export function writeProgramImage(file: string, tag: string, path: string): void {
+export function writeProgramImage(file: string, tag: string, path: string, app?: string): void {
   writeImage(file, tag, (root) => {
+    if (app !== undefined) cpSync(app, join(root, "app"), { recursive: true });
     cpSync(path, join(root, "bin", basename(path)));
     const libraries = execFileSync("ldd", [process.execPath], { encoding: "utf8" }).match(/\/\S+/g) ?? [];
     for (const path of libraries) cpSync(path, join(root, path), { dereference: true });
