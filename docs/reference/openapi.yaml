@@ -2883,6 +2883,9 @@ components:
         - the-update-channel-has-expired
         - an-app-is-unhealthy
         - an-app-has-not-confirmed
+        - an-app-is-failing
+        - a-release-has-failed
+        - a-release-is-waiting
         - head-office-is-unreachable
         - head-office-is-behind
         - head-office-lacks-data
@@ -3427,6 +3430,16 @@ components:
             `0.3, 0.4`.
           type: object
           additionalProperties:
+            type: string
+        apps:
+          description: The number of the release that each app runs, by the app's name. Absent if the fleet has no apps.
+          type: object
+          additionalProperties:
+            type: integer
+        architectures:
+          description: The architectures of the reachable boxes, such as `arm64`.
+          type: array
+          items:
             type: string
         patchedAt:
           description: >-

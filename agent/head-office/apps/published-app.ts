@@ -13,12 +13,12 @@ import type { CatalogEntry } from "../../services/apps/format/catalog.ts";
 import { type Release, type ReleaseId, unpackRelease } from "../../services/apps/format/release.ts";
 import { parseTrustedKey } from "../../services/fleet/signature.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
+import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { Copy } from "../fleet/broker/published.ts";
 import { FLEET_FILE } from "../fleet/directory/fleet-file.ts";
 import type { Repository } from "../fleet/registry.ts";
 import { nextVersion } from "../fleet/signers.ts";
 import type { Shipper } from "./shipper.ts";
-import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 
 /** The tag under which the registry has a copy of the document. A team has no directory for one, and a broker may lose its messages. */
 const DOCUMENT_TAG = "document";

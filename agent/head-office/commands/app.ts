@@ -20,13 +20,22 @@ export const appCommand: CommandGroup = {
   subcommands: [
     {
       name: "deploy",
-      summary: "make a release of a Helm chart, a kustomization or YAML files, copy its images, and roll it out",
+      summary:
+        "make a release of a Helm chart, a kustomization or YAML files, copy its images, and roll it out",
       operands: "PATH...",
       flags: [
-        { name: "name", placeholder: "APP", doc: "the app's name (default: that of the chart, directory or file)" },
+        {
+          name: "name",
+          placeholder: "APP",
+          doc: "the app's name (default: that of the chart, directory or file)",
+        },
         NAMESPACE_FLAG,
         ...SOURCE_FLAGS,
-        { name: "arch", placeholder: "ARCHITECTURES", doc: "copy the images for these (default: those of the fleet's boxes)" },
+        {
+          name: "arch",
+          placeholder: "ARCHITECTURES",
+          doc: "copy the images for these (default: those of the fleet's boxes)",
+        },
         { name: "dry-run", doc: "only show what would change, and how many bytes a site would fetch" },
         TIMEOUT,
         SITES_FLAG,
@@ -36,7 +45,8 @@ export const appCommand: CommandGroup = {
         ...COMMON_FLAGS,
       ],
       examples: {
-        "trivet app deploy ./till --pilots 0007": "updates site 0007 first, and stops if the till fails there",
+        "trivet app deploy ./till --pilots 0007":
+          "updates site 0007 first, and stops if the till fails there",
         "trivet app deploy till.yaml till.tar": "takes the image from an archive instead of a registry",
       },
       run: deploy,
@@ -46,7 +56,9 @@ export const appCommand: CommandGroup = {
       summary: "show an app at each site, and why it fails",
       operands: "APP [SITE]",
       flags: COMMON_FLAGS,
-      examples: { "trivet app status till 0421": "also shows the events and the last log lines at that site" },
+      examples: {
+        "trivet app status till 0421": "also shows the events and the last log lines at that site",
+      },
       run: status,
     },
     {
@@ -96,7 +108,9 @@ export const appCommand: CommandGroup = {
       summary: "delete an app's objects, but not its volumes",
       operands: "APP",
       flags: CHANGE_FLAGS,
-      examples: { "trivet app remove till": "keeps its history, so trivet app rollback till 3 brings it back" },
+      examples: {
+        "trivet app remove till": "keeps its history, so trivet app rollback till 3 brings it back",
+      },
       run: remove,
     },
     {
@@ -104,7 +118,9 @@ export const appCommand: CommandGroup = {
       summary: "encrypt a secret from standard input for all sites of an app, also later ones",
       operands: "APP",
       flags: [{ name: "for-site", placeholder: "SITE", doc: "let only this site read it" }, ...COMMON_FLAGS],
-      examples: { "trivet app seal till <password.txt": "prints a placeholder to put into a manifest or a values file" },
+      examples: {
+        "trivet app seal till <password.txt": "prints a placeholder to put into a manifest or a values file",
+      },
       run: sealSecret,
     },
     {
