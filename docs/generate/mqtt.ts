@@ -61,15 +61,14 @@ export const FLEET_TOPICS: Readonly<Record<TopicName, FleetTopic>> = {
     to: "all sites",
     protection: "signed",
     payload:
-      "The topic ends with an app's name. Its document says which sites should run which release. The app's team may publish it too.",
+      "An app's document says which sites should run which release. The app's team may publish it too.",
   },
   appReport: {
     ...RETAINED,
     from: "site",
     to: "operator, the app's team",
     protection: "signed",
-    payload:
-      "The topic ends with an app's name. The report says how that app is doing. Its events and log lines are encrypted.",
+    payload: "The report says how the app is doing at this site. Its events and log lines are encrypted.",
   },
   sealingKeys: {
     ...RETAINED,
@@ -159,7 +158,7 @@ export const FLEET_TOPICS: Readonly<Record<TopicName, FleetTopic>> = {
 
 /** Returns what a site may do on a topic, in the words of Mosquitto's access list. Empty if it needs no access. */
 export function siteAccess(name: TopicName): string {
-  const reads = SITE_READS.some((each) => each === name);
+  const reads = name === "app" || SITE_READS.some((each) => each === name);
   return `${reads ? "read" : ""}${FLEET_TOPICS[name].from === "site" ? "write" : ""}`;
 }
 
@@ -231,7 +230,7 @@ function render(): string {
   const topics = fleetTopics({ fleet: "FLEET", site: "SITE" });
   const root = topics.fleet.replace(/[^/]*$/, "");
   const names = Object.keys(FLEET_TOPICS) as TopicName[];
-  const short = (name: TopicName): string => code(topics[name].slice(root.length));
+  const short = (name: TopicName): string => code(topics[name].slice(root.length).replace(/\/$/, "/APP"));
   const routing = names.map((name) => {
     const { from, to, isRetained, qos, protection } = FLEET_TOPICS[name];
     return [short(name), from, to, isRetained ? "yes" : "no", String(qos), protection];
@@ -283,14 +282,14 @@ ${markdownTable(
 
 ### Access rules
 
-A site subscribes without wildcards, and no topic has more than six slashes, to suit cloud brokers. Allow each site only these topics, with its
+A site subscribes without wildcards, and no topic has more than seven slashes, to suit cloud brokers. Allow each site only these topics, with its
 own id as \`SITE\`:
 
 - A site subscribes to ${allowed("read")}.
 - A site publishes on ${allowed("write")}.
 
-Use no wildcards in a site's rules, and limit packets to 256 KiB. Otherwise one site can fill the broker's memory. Also tie the client id to the
-user name, or one site can disconnect another.
+Use a wildcard only for \`APP\`, limit the number of messages that a site may retain, and limit packets to 256 KiB. Otherwise one site can fill
+the broker's memory. Also tie the client id to the user name, or one site can disconnect another.
 
 The collector also subscribes to the documents and to \`revoked\`, so that it can send them again. The operator needs all of the fleet's topics.
 [mosquitto.acl](../../configs/server/mosquitto.acl) has all these rules for Mosquitto, and [the fleet's server](../fleet-server.md) has those for other brokers.

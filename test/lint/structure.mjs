@@ -180,6 +180,15 @@ const FOLDERS = {
     ],
     packages: ["node:*"],
   },
+  "services/apps": {
+    layers: ["format", "site"],
+    folders: [
+      ...["core/store/data/limits.ts", "core/security/access-tokens.ts", "core/config"],
+      ...["services/fleet", "services/kubernetes", "services/update"],
+      ...["core/status", "core/datastore", "core/bus", "platform"],
+    ],
+    packages: ["node:*", "modern-tar/fs", "valibot"],
+  },
   "services/backup": {
     folders: [
       "services/fleet/broker-stream.ts",
@@ -229,6 +238,8 @@ const FOLDERS = {
       "fleet/broker",
       "fleet/rollout",
       "fleet",
+      "apps",
+      "rekey.ts",
       "database",
       "collector",
       "remote",

@@ -5,8 +5,8 @@ import type { CatalogEntry } from "../../services/apps/format/catalog.ts";
 import { eventsOf, HOOK_EVENTS } from "../../services/apps/format/hooks.ts";
 import { isSecret, listSealed } from "../../services/apps/format/placeholders.ts";
 import { blobsFor, distinct, type Release } from "../../services/apps/format/release.ts";
-import { prefixOf, seal } from "../../services/apps/format/sealing.ts";
 import { accessSecrets, whyDenied } from "../../services/apps/site/app-tokens.ts";
+import { prefixOf, seal } from "../../services/fleet/sealing.ts";
 import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
 import type { PublishedApp } from "./published-app.ts";
 

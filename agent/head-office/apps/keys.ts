@@ -12,7 +12,7 @@ import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { APP_ROLES, type CatalogEntry } from "../../services/apps/format/catalog.ts";
 import { isSecret, listSealed } from "../../services/apps/format/placeholders.ts";
-import { seal } from "../../services/apps/format/sealing.ts";
+import { seal } from "../../services/fleet/sealing.ts";
 import { formatKeyLine, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { publicPem } from "../fleet/broker/with-broker.ts";
 import { recordAtDesk } from "../fleet/directory/desk-log.ts";

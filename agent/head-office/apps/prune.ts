@@ -3,8 +3,8 @@ import { count } from "../../platform/text/count.ts";
 import { findOfficeLogin } from "../fleet/broker/with-broker.ts";
 import { knownFleet } from "../fleet/directory/fleet-file.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
+import { listSoftware } from "../fleet/install.ts";
 import { ARTIFACTS, Repository } from "../fleet/registry.ts";
-import { listSoftware } from "../fleet/rekey.ts";
 import { withSession } from "./session.ts";
 import { asOperator } from "./shipper.ts";
 

@@ -11,8 +11,8 @@ import {
   parseCatalog,
   signCatalog,
 } from "../../services/apps/format/catalog.ts";
-import { REGISTRY_LOGIN, seal, wrapSealingKeys } from "../../services/apps/format/sealing.ts";
 import type { BrokerUrl } from "../../services/fleet/broker-url.ts";
+import { REGISTRY_LOGIN, seal, wrapSealingKeys } from "../../services/fleet/sealing.ts";
 import { formatKeyLine, keyOfLine, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { followSuccessions } from "../../services/fleet/succession.ts";

@@ -13,8 +13,8 @@ import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
 import { get, plan, publish, seal } from "../fleet/publish.ts";
 import { REGISTRY_LOGIN_FLAG } from "../fleet/registry.ts";
-import { rekeyFleet } from "../fleet/rekey.ts";
 import { showSites } from "../fleet/show-sites.ts";
+import { rekeyFleet } from "../rekey.ts";
 
 import { SKIP } from "./rollout.ts";
 

@@ -17,6 +17,7 @@ import { hashFile, type Manifest } from "../../services/fleet/artifact.ts";
 import {
   type FleetDocument,
   openDocument,
+  type SoftwareEntry,
   signDocument,
 } from "../../services/fleet/document/fleet-document.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
@@ -254,5 +255,12 @@ export async function updateDocumentFile(before: FleetDocument, after: FleetDocu
     log(
       `${DOCUMENT_FILE} was not updated: ${messageOf(error)}. Merge the output of trivet fleet get into it.`,
     ),
+  );
+}
+
+/** Returns the artifacts that a document names, for all sites or in a rule. */
+export function listSoftware({ software, rules = [] }: FleetDocument): readonly SoftwareEntry[] {
+  return [software, ...rules.map(({ set }) => set.software)].flatMap((each = {}) =>
+    Object.values(each).flatMap((entry) => entry ?? []),
   );
 }

@@ -47,7 +47,7 @@ t.test(
     const topics = fleetTopics({ fleet: "@FLEET@", site: "%u" });
     const described = (Object.keys(FLEET_TOPICS) as (keyof typeof topics)[])
       .filter((name) => siteAccess(name) !== "")
-      .map((name) => `pattern ${siteAccess(name)} ${topics[name]}`);
+      .map((name) => `pattern ${siteAccess(name)} ${topics[name].replace(/\/$/, "/+")}`);
     const rules = readFileSync(projectPath("configs/server/mosquitto.acl"), "utf8").match(/^pattern .*/gm);
     t.strictSame(described.sort(), rules?.sort());
   },

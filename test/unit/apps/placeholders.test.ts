@@ -3,8 +3,8 @@ import { generateKeyPairSync } from "node:crypto";
 import { t } from "tap";
 import { render } from "../../../agent/services/apps/format/placeholders.ts";
 import type { Release, SiteValues } from "../../../agent/services/apps/format/release.ts";
-import { seal, unseal } from "../../../agent/services/apps/format/sealing.ts";
 import { withHashes } from "../../../agent/services/apps/site/app-objects.ts";
+import { seal, unseal } from "../../../agent/services/fleet/sealing.ts";
 
 const { privateKey: key } = generateKeyPairSync("ed25519");
 const TILL = { fleet: "shop", app: "till" };

@@ -16,6 +16,8 @@ t.test("editorSchema() accepts the documents that the docs show", async (t) => {
     .flatMap((name) => [...readFileSync(projectPath("docs", name), "utf8").matchAll(/```yaml\n(.*?)```/gs)])
     .flatMap(([, text = ""]) => loadAll(text.replace('sha256: "…"', `sha256: ${"a".repeat(64)}`)))
     .filter(isJsonObject)
+    // An app's `site-values.yaml` has rules too.
+    .filter((found) => !("values" in found))
     .filter((found) =>
       ["fleet", "settings", "apps", "software", "send", "rules"].some((name) => name in found),
     );

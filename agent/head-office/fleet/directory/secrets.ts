@@ -3,7 +3,7 @@ import { existsSync } from "node:fs";
 import { appendFile } from "node:fs/promises";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
-import { parseSealingKeys } from "../../../services/apps/format/sealing.ts";
+import { parseSealingKeys } from "../../../services/fleet/sealing.ts";
 import { parseSigningKey } from "../../../services/fleet/signature.ts";
 
 /** The private part of a fleet's directory. `trivet fleet init` creates it, and later commands find their keys and passwords in it. */

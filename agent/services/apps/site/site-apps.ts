@@ -10,6 +10,7 @@ import type { Task } from "../../../platform/async/scope.ts";
 import { isTrivetError, messageOf, unlessInvalid } from "../../../platform/trivet-error.ts";
 import { readTrust } from "../../fleet/artifact-policy.ts";
 import { refused } from "../../fleet/document/fleet-document.ts";
+import { REGISTRY_LOGIN, unseal, unwrapSealingKeys } from "../../fleet/sealing.ts";
 import { formatKeyLine, idOfKey, keyOfLine } from "../../fleet/signature.ts";
 import type { AppMessage, AppsInput, AppsLink } from "../../fleet/site/apps-link.ts";
 import { changeProblem } from "../../fleet/site/change-problems.ts";
@@ -35,7 +36,6 @@ import {
   repositoryUrl,
 } from "../format/catalog.ts";
 import type { ReleaseId } from "../format/release.ts";
-import { REGISTRY_LOGIN, unseal, unwrapSealingKeys } from "../format/sealing.ts";
 import { AppController, type SiteApp } from "./app-controller.ts";
 import { APP_KIND, parseState, revisionOf, TIMEOUT_MS } from "./app-state.ts";
 import { findProblems, summarize } from "./app-status.ts";

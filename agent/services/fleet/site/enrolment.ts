@@ -4,8 +4,8 @@ import { NAME, object, type Parsed, parse, text } from "../../../core/config/sch
 import { parseCertificates } from "../../../core/tls/server-trust.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { parseSealingKeys } from "../../apps/format/sealing.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
+import { parseSealingKeys } from "../sealing.ts";
 import { parseSigningKey, parseTrustedKey } from "../signature.ts";
 import { followSuccessions } from "../succession.ts";
 

@@ -4,40 +4,36 @@ import { rename, rm } from "node:fs/promises";
 import { basename } from "node:path";
 import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
-import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
-import { writeSigningKey } from "../../cli/commands/key.ts";
-import { readTextFile } from "../../cli/read-text-file.ts";
-import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { openArtifact } from "../../services/fleet/artifact.ts";
-import {
-  type FleetDocument,
-  type SoftwareEntry,
-  signDocument,
-} from "../../services/fleet/document/fleet-document.ts";
-import { parseOrder } from "../../services/fleet/order.ts";
-import { findSigners, idOfKey, parseSigningKey, parseTrustedKey } from "../../services/fleet/signature.ts";
-import { parseEnrolment } from "../../services/fleet/site/enrolment.ts";
+import { type ParsedArguments, printResult, UsageError } from "../cli/command.ts";
+import { writeSigningKey } from "../cli/commands/key.ts";
+import { readTextFile } from "../cli/read-text-file.ts";
+import { replaceFileAt } from "../platform/files/atomic-file.ts";
+import { openArtifact } from "../services/fleet/artifact.ts";
+import { type SoftwareEntry, signDocument } from "../services/fleet/document/fleet-document.ts";
+import { parseOrder } from "../services/fleet/order.ts";
+import { findSigners, idOfKey, parseSigningKey, parseTrustedKey } from "../services/fleet/signature.ts";
+import { parseEnrolment } from "../services/fleet/site/enrolment.ts";
 import {
   followSuccessions,
   isKept,
   signSuccession,
   type Trust,
   type Vouched,
-} from "../../services/fleet/succession.ts";
-import { handOverCatalog, rekeySealing } from "../apps/keys.ts";
-import type { FleetBroker } from "./broker/fleet-broker.ts";
-import { findOfficeLogin, publicPem, withBroker } from "./broker/with-broker.ts";
-import { recordAtDesk } from "./directory/desk-log.ts";
-import { DOCUMENT_FILE, editDocument } from "./directory/document-file.ts";
-import { FLEET_FILE, type Fleet, knownFleet, writeFleet } from "./directory/fleet-file.ts";
-import { artifactKeyFlag, GRANT_KEY, sitePaths } from "./directory/secrets.ts";
-import { assertServerPresent, replaceAuthority, SERVER } from "./directory/server.ts";
-import { listValidGrants } from "./grants.ts";
-import { publishFirst, updateDocumentFile } from "./install.ts";
-import { withSuccessions } from "./publish.ts";
-import { ARTIFACTS, Repository } from "./registry.ts";
-import { assertFinished } from "./rollout/rollout.ts";
-import { nextVersion, readSigners } from "./signers.ts";
+} from "../services/fleet/succession.ts";
+import { handOverCatalog, rekeySealing } from "./apps/keys.ts";
+import type { FleetBroker } from "./fleet/broker/fleet-broker.ts";
+import { findOfficeLogin, publicPem, withBroker } from "./fleet/broker/with-broker.ts";
+import { recordAtDesk } from "./fleet/directory/desk-log.ts";
+import { DOCUMENT_FILE, editDocument } from "./fleet/directory/document-file.ts";
+import { FLEET_FILE, type Fleet, knownFleet, writeFleet } from "./fleet/directory/fleet-file.ts";
+import { artifactKeyFlag, GRANT_KEY, sitePaths } from "./fleet/directory/secrets.ts";
+import { assertServerPresent, replaceAuthority, SERVER } from "./fleet/directory/server.ts";
+import { listValidGrants } from "./fleet/grants.ts";
+import { listSoftware, publishFirst, updateDocumentFile } from "./fleet/install.ts";
+import { withSuccessions } from "./fleet/publish.ts";
+import { ARTIFACTS, Repository } from "./fleet/registry.ts";
+import { assertFinished } from "./fleet/rollout/rollout.ts";
+import { nextVersion, readSigners } from "./fleet/signers.ts";
 
 /** An artifact's manifest and signatures lie within this many bytes of its start. */
 const HEAD_BYTES = 256 * 1024;
@@ -156,12 +152,6 @@ async function readPublishedManifests(
     manifests.push({ name, signed });
   }
   return manifests;
-}
-
-export function listSoftware({ software, rules = [] }: FleetDocument): readonly SoftwareEntry[] {
-  return [software, ...rules.map(({ set }) => set.software)].flatMap((each = {}) =>
-    Object.values(each).flatMap((entry) => entry ?? []),
-  );
 }
 
 /** Reads the head of an artifact, from the fleet's registry or from this directory, and checks the hash of the whole file. */

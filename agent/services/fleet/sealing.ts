@@ -1,7 +1,7 @@
 import type { KeyObject } from "node:crypto";
-import { publicKeyOf } from "../../../platform/crypto/identity-key.ts";
-import { decryptWith, encryptFor } from "../../../platform/crypto/wrapped-key.ts";
-import { idOfKey, parseSigningKey } from "../../fleet/signature.ts";
+import { publicKeyOf } from "../../platform/crypto/identity-key.ts";
+import { decryptWith, encryptFor } from "../../platform/crypto/wrapped-key.ts";
+import { idOfKey, parseSigningKey } from "./signature.ts";
 
 /**
  * All sites of a fleet have the private half of its sealing key, so a secret is sealed once, also for sites that are enrolled later. A
