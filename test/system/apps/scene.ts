@@ -7,7 +7,7 @@ import { runTrivet } from "../../harness/run-trivet.ts";
 import { writeBusyboxImage } from "../kubernetes/images.ts";
 import { type Box, eventually, Shop } from "../kubernetes/shop.ts";
 import { inNetwork, OFFICE, putBehindNat } from "../network/nat.ts";
-import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
+import type { VirtualHost } from "../network/virtual-network.ts";
 
 const COMMAND_MS = 1_200_000;
 export const QUICKLY = ["--steps=100", "--soak=0s"];
@@ -15,13 +15,11 @@ export const QUICKLY = ["--steps=100", "--soak=0s"];
 /** Site 0421 with real Kubernetes behind NAT, and a head office with the fleet's own server. Site 0007 is enrolled, but has no box. */
 export async function openScene(t: Pick<Test, "teardown">, names: readonly string[]) {
   needPrograms("helm", "skopeo");
-  const shop = await Shop.open(names);
+  const shop = await Shop.open(names, 1);
   t.teardown(() => shop.close());
-  const internet = await VirtualNetwork.create(1, "10.78.0");
-  t.teardown(() => internet.remove());
-  const [router, outside] = [shop.network.hosts.at(-1), internet.hosts[0]] as [VirtualHost, VirtualHost];
+  const [outside, router] = shop.network.hosts.slice(-2) as [VirtualHost, VirtualHost];
   await putBehindNat(outside, router);
-  for (const host of shop.network.hosts.slice(0, -1))
+  for (const host of shop.network.hosts.slice(0, -2))
     await inNetwork(host, `ip route add ${OFFICE} via ${router.address}`);
   /** Resolves with the bytes that have crossed the router in both directions, including the headers of TCP, IP and Ethernet. */
   const countBytes = async (): Promise<number> => {

@@ -58,11 +58,11 @@ export class Shop {
   readonly directory: string;
   readonly customer: Customer;
 
-  /** Creates a box for each name. All boxes are off at first. */
-  static async open(names: readonly string[]): Promise<Shop> {
+  /** Creates a box for each name. All boxes are off at first. The network has their hosts, then `spareHosts`, then the customer's. */
+  static async open(names: readonly string[], spareHosts = 0): Promise<Shop> {
     needPrograms("kubelet", "coredns", "containerd", "runc", "catatonit", "iptables", "arping", "busybox");
     const directory = await mkdtemp(join(tmpdir(), "trivet-shop-"));
-    const network = await VirtualNetwork.create(names.length + 1, "10.77.0");
+    const network = await VirtualNetwork.create(names.length + spareHosts + 1, "10.77.0");
     const customer = await Customer.open(network.hosts.at(-1) as VirtualHost, join(directory, "customer"));
     return new Shop(directory, network, customer, names);
   }
