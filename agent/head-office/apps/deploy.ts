@@ -112,8 +112,9 @@ export async function deploy(args: ParsedArguments): Promise<number> {
       return null;
     }
 
-    if (!session.names.includes(name))
-      await exclusively(() => session.publishCatalog({ [name]: app.entry }))(args);
+    const isNew = !session.names.includes(name);
+    if (isNew || session.hasNewRegistry)
+      await exclusively(() => session.publishCatalog(isNew ? { [name]: app.entry } : {}))(args);
     const id = isResumed ? document.rollout?.target.release : await pushRelease(app, draft, true);
     log(
       isResumed

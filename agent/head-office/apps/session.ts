@@ -12,7 +12,7 @@ import {
   signCatalog,
 } from "../../services/apps/format/catalog.ts";
 import type { BrokerUrl } from "../../services/fleet/broker-url.ts";
-import { REGISTRY_LOGIN, seal, wrapSealingKeys } from "../../services/fleet/sealing.ts";
+import { REGISTRY_LOGIN, seal, unseal, wrapSealingKeys } from "../../services/fleet/sealing.ts";
 import { formatKeyLine, keyOfLine, parseTrustedKey } from "../../services/fleet/signature.ts";
 import { fleetTopics } from "../../services/fleet/site/uplink.ts";
 import { followSuccessions } from "../../services/fleet/succession.ts";
@@ -89,6 +89,15 @@ export class Session {
   /** The names of the apps that the shipper may see. */
   get names(): readonly string[] {
     return Object.keys(this.catalog?.apps ?? {}).filter((name) => (this.shipper.app ?? name) === name);
+  }
+
+  /** True if the fleet's directory has another registry than the catalog, or another login for it. */
+  get hasNewRegistry(): boolean {
+    const [{ catalog }, { app, fleet }] = [this, this.shipper];
+    if (app !== null || catalog === null) return false;
+    const scope = { fleet: fleet.fleet, app: REGISTRY_LOGIN };
+    const login = catalog.login ? unseal(catalog.login, readSealingKeys(), scope) : null;
+    return catalog.registry !== fleet.registry || login !== readSitesLogin();
   }
 
   /** Reads the catalog. The operator publishes it again if the broker has lost it. */

@@ -1,9 +1,8 @@
 // biome-ignore-all lint/suspicious/noTemplateCurlyInString: these are the placeholders of manifests.
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { cp, mkdir, readFile, rm, writeFile } from "node:fs/promises";
+import { cp, readFile, rm } from "node:fs/promises";
 import { request } from "node:https";
-import { dirname } from "node:path";
 import { brotliDecompressSync } from "node:zlib";
 import { t } from "tap";
 import { parseAppDocument, signAppDocument } from "../../../agent/services/apps/format/app-document.ts";
@@ -21,13 +20,6 @@ const TOPICS = fleetTopics({ fleet: "shop", site: "0421" });
 const MAP = "{ apiVersion: v1, kind: ConfigMap, metadata: { name: till } }";
 const pod = (image: string) =>
   `{ apiVersion: v1, kind: Pod, metadata: { name: till }, spec: { containers: [{ image: "${image}" }] } }`;
-
-async function write(desk: Desk, files: Readonly<Record<string, string>>): Promise<void> {
-  for (const [name, text] of Object.entries(files)) {
-    await mkdir(dirname(desk.path(name)), { recursive: true });
-    await writeFile(desk.path(name), text);
-  }
-}
 
 t.test("apps at the desk", async (t) => {
   const office = await Office.open(t, "0421", "--boxes=1");
@@ -52,7 +44,7 @@ t.test("apps at the desk", async (t) => {
   };
 
   await t.test("bad input is refused before anything is sent", async (t) => {
-    await write(team, {
+    await team.write({
       "pod.yaml": pod("shop.example/till:1"),
       "absent.yaml": pod("127.0.0.1:1/till:1"),
       "varying.yaml": pod("till:${site}"),
@@ -88,7 +80,7 @@ t.test("apps at the desk", async (t) => {
   });
 
   await t.test("a kustomization with a list is shipped, and its Secret is not in the registry", async (t) => {
-    await write(team, {
+    await team.write({
       "till/kustomization.yaml":
         "{ resources: [pod.yaml], secretGenerator: [{ name: db, literals: [password=hunter2] }] }",
       "till/pod.yaml": pod("shop.example/till:1"),
@@ -188,7 +180,7 @@ t.test("apps at the desk", async (t) => {
     t.match(await team.try("app deploy map.yaml"), { code: 1, stderr: /revoked/ });
     await office.reloadBroker();
     await t.rejects(rogue.connect(t), /Not authorized/);
-    await write(office, { "till.yaml": MAP });
+    await office.write({ "till.yaml": MAP });
     await ship(office, "till.yaml", 2);
   });
 
@@ -203,7 +195,7 @@ t.test("apps at the desk", async (t) => {
     box.start();
     t.match(await office.run("app history till"), /^1 .* team +superseded +till\n2 .* operator +deployed/m);
     const successor = await office.hireTeam("till");
-    await write(successor, { "till.yaml": MAP.replace("till", "other") });
+    await successor.write({ "till.yaml": MAP.replace("till", "other") });
     await ship(successor, "till.yaml", 3);
     await successor.until("app status till", /^0421 +waiting/m);
   });

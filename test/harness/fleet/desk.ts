@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { openSync, readFileSync } from "node:fs";
 import { appendFile, cp, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import type { Test } from "tap";
 import { KILL_WITH_PARENT } from "../agent-place.ts";
@@ -38,6 +38,14 @@ export class Desk {
 
   read(name: string): Promise<string> {
     return readFile(this.path(name), "utf8");
+  }
+
+  /** Writes each text to the file of its name, and creates the directories. */
+  async write(files: Readonly<Record<string, string>>): Promise<void> {
+    for (const [name, text] of Object.entries(files)) {
+      await mkdir(dirname(this.path(name)), { recursive: true });
+      await writeFile(this.path(name), text);
+    }
   }
 
   /** Runs `trivet`. `line` is split at spaces, and `more` is not. */
@@ -96,15 +104,21 @@ export class Office extends Desk {
     { address, ...options }: StartOptions & { readonly address: string },
     ...sites: readonly string[]
   ): Promise<Office> {
+    const office = await Office.openEmpty(t, options);
+    await office.run(`fleet init shop --host ${address}`);
+    await office.run("site create", ...sites);
+    office.#server = await FleetServer.start(office.path("server"), options.enter);
+    return office;
+  }
+
+  /** Resolves with a desk that has no fleet and no server yet. */
+  static async openEmpty(t: Pick<Test, "teardown">, options: StartOptions = {}): Promise<Office> {
     const office = new Office(await mkdtemp(join(tmpdir(), "trivet-office-")), options);
     t.teardown(async () => {
       await Promise.all(office.#boxes.filter(({ isRunning }) => isRunning).map((box) => box.kill()));
       await office.#server?.end();
       await rm(office.directory, { recursive: true, force: true, maxRetries: 10 });
     });
-    await office.run(`fleet init shop --host ${address}`);
-    await office.run("site create", ...sites);
-    office.#server = await FleetServer.start(office.path("server"), options.enter);
     return office;
   }
 

@@ -1,5 +1,8 @@
+import { execFileSync } from "node:child_process";
 import { readFile, writeFile } from "node:fs/promises";
 import { t } from "tap";
+import { pathOf } from "../../harness/programs.ts";
+import { projectPath } from "../../harness/project.ts";
 import { writeBusyboxImage } from "../kubernetes/images.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
 import { openScene, prepareMenu, QUICKLY, seal } from "./scene.ts";
@@ -109,5 +112,19 @@ t.test("a team's chart is deployed, changed, repaired, rolled back and removed",
     t.equal(await kubectl("get deployments,services,ingresses,secrets,jobs --output=name"), "");
     t.match(await kubectl("get pvc"), /cache.*data/s);
     t.match(await team.run("app status menu"), /^0421 +absent/m);
+  });
+
+  await step("the CI job in the docs deploys", async (t) => {
+    const page = await readFile(projectPath("docs/apps.md"), "utf8");
+    const [, workflow = ""] = /```yaml\n(on:.*?)```/s.exec(page) ?? [];
+    const job = await office.hireTeam("till");
+    await job.write({
+      "deploy.yml": workflow,
+      "till/till.yaml": "{ apiVersion: v1, kind: ConfigMap, metadata: { name: till } }",
+    });
+    execFileSync(pathOf("actionlint"), [job.path("deploy.yml")]);
+    for (const [, line = ""] of workflow.matchAll(/run: trivet (.*)/g))
+      await job.run(line.replace("--soak 10m", "--soak 0s"));
+    t.match(await box.kubectl("get configmaps --namespace=till"), /^till /m);
   });
 });
