@@ -31,33 +31,32 @@ export interface AppChange extends Omit<RunOptions, "rollout" | "statePath"> {
 }
 
 /**
- * Signs the steps that lead from the app's document to `after`. In each step but the last, the sites of one of the `groups` get `after.all`.
- * If a rollout of that target is unfinished, the steps begin where it has stopped.
+ * Signs the steps that lead from the app's document to `after`. First the sites of each of the `trials` get `target`, and are watched for the
+ * soak time. Only the last step, for `everyone`, ends the rollout, so an interrupted command can continue where it has stopped.
  */
 export async function prepareSteps(
   app: PublishedApp,
   after: AppDocument,
-  groups: readonly Group[],
+  target: Target,
+  trials: readonly Group[],
+  everyone: Group,
 ): Promise<Rollout> {
   const { key } = app.session.shipper;
   // A rollout can only change a published document.
   if (app.copy.newest === null)
     await app.publish(signAppDocument({ ...app.document, version: app.nextVersion }, key));
   const { rollout: unfinished, ...stable } = app.document;
-  const isResumed = ({ for: each }: Group) => isDeepStrictEqual(unfinished, { for: each, target: after.all });
-  const left = groups.slice(Math.max(0, groups.findIndex(isResumed)));
+  const isResumed = ({ for: each }: Group) => isDeepStrictEqual(unfinished, { for: each, target });
+  const left = trials.slice(Math.max(0, trials.findIndex(isResumed)));
   const [first, before] = [app.nextVersion, { ...stable, latest: after.latest }];
   const sign = (group: Group, nth: number, document: AppDocument): RolloutStep => {
     const version = first + nth;
     return { ...group, version, document: signAppDocument({ ...document, version }, key).toString("base64") };
   };
-  const steps = left.map((group, nth) =>
-    sign(
-      group,
-      nth,
-      nth === left.length - 1 ? after : { ...before, rollout: { for: group.for, target: after.all } },
-    ),
-  );
+  const steps = [
+    ...left.map((group, nth) => sign(group, nth, { ...before, rollout: { for: group.for, target } })),
+    { ...sign(everyone, left.length, after), soakMs: 0 },
+  ];
   const undo = sign({ label: "all sites", for: [] }, steps.length, before);
   return { fleet: stable.fleet, base: stable.version, software: {}, steps, undo };
 }

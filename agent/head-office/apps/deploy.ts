@@ -23,10 +23,11 @@ import {
   type ReleaseId,
 } from "../../services/apps/format/release.ts";
 import { ARCHITECTURES } from "../../services/fleet/artifact-policy.ts";
+import { ignore } from "../../services/kubernetes/node/kube-client.ts";
 import { exclusively } from "../fleet/directory/fleet-file.ts";
 import { parseShares } from "../fleet/publish.ts";
 import { tagOf } from "../fleet/registry.ts";
-import { type Group, groupsOf } from "../fleet/rollout/rollout.ts";
+import { EVERYONE, type Group, groupsOf } from "../fleet/rollout/rollout.ts";
 import { DEADLINE, log, parseRunFlags } from "../fleet/rollout/rollout-run.ts";
 import { type AppChange, prepareSteps, rollOutApp, withTargets } from "./app-rollout.ts";
 import {
@@ -90,14 +91,15 @@ export async function deploy(args: ParsedArguments): Promise<number> {
     const contents = { objects: sealSecrets(objects, app), images, siteValues: source.siteValues, timeoutS };
 
     const { document } = app;
-    const read = (target?: Target) => target?.release && app.readRelease(target.release);
+    // A release that cannot be read must not keep the next one from being deployed.
+    const read = (target?: Target) =>
+      target?.release && app.readRelease(target.release).catch(ignore("release-failed"));
     const [current, unfinished] = [
       (await read(targetFor(document, sites))) ?? null,
       await read(document.rollout?.target),
     ];
     const changes = listChanges(current, contents, app.entry.namespace);
-    const isResumed =
-      unfinished && sites === null && listChanges(unfinished, contents, app.entry.namespace).length === 0;
+    const isResumed = unfinished && listChanges(unfinished, contents, app.entry.namespace).length === 0;
     const draft = draftRelease(app, contents, source.description);
     const bytes = countFetched(current, contents, draft.id.bytes, architectures);
     const lines = [...changes.map((line) => `  ${line}`), `A site fetches ${describeFetched(bytes)}.`];
@@ -115,20 +117,23 @@ export async function deploy(args: ParsedArguments): Promise<number> {
     const isNew = !session.names.includes(name);
     if (isNew || session.hasNewRegistry)
       await exclusively(() => session.publishCatalog(isNew ? { [name]: app.entry } : {}))(args);
-    const id = isResumed ? document.rollout?.target.release : await pushRelease(app, draft, true);
+    const resumed = isResumed && document.rollout?.target.release;
+    // The registry may have lost a blob of the release that is resumed.
+    const id = await pushRelease(app, resumed ? { ...draft, id: resumed } : draft, true);
     log(
       isResumed
-        ? `Continuing the rollout of release ${id?.number} of ${name}.`
-        : [`Release ${id?.number} of ${name}:`, ...lines].join("\n"),
+        ? `Continuing the rollout of release ${id.number} of ${name}.`
+        : [`Release ${id.number} of ${name}:`, ...lines].join("\n"),
     );
-    const after = withRelease(document, sites, id ?? null, isResumed ? document.latest : draft.id);
-    const groups = sites === null ? groupsOf(pilots ?? [], shares) : [groupFor(sites)];
+    const after = withRelease(document, sites, id, isResumed ? document.latest : draft.id);
+    const trials = sites === null ? groupsOf(pilots ?? [], shares) : [groupFor(sites)];
+    const everyone = { ...groupFor(sites), label: "confirmation" };
     return {
       ...flags,
       app: name,
       sites,
-      release: id?.number ?? null,
-      rollout: await prepareSteps(app, after, groups),
+      release: id.number,
+      rollout: await prepareSteps(app, after, targetFor(after, sites), trials, everyone),
     };
   });
   return change === null ? EXIT_CODE.done : rollOutApp(args, change);
@@ -188,9 +193,9 @@ async function changeAtOnce(
   const prepared = await withApp(args, async (app): Promise<AppChange> => {
     const sites = readSites(args, "sites", await checkerOf(app));
     const after = await change(app, sites);
-    const groups = sites === null ? groupsOf([], []) : [groupFor(sites)];
-    const release = targetFor(after, sites).release?.number ?? null;
-    return { ...flags, app: app.name, sites, release, rollout: await prepareSteps(app, after, groups) };
+    const target = targetFor(after, sites);
+    const rollout = await prepareSteps(app, after, target, [], groupFor(sites));
+    return { ...flags, app: app.name, sites, release: target.release?.number ?? null, rollout };
   });
   return rollOutApp(args, prepared);
 }
@@ -254,7 +259,8 @@ function draftRelease(
   origin?: number,
 ): Draft {
   const { objects, images, siteValues, timeoutS } = contents;
-  const number = (document.latest?.number ?? 0) + 1;
+  // A stolen key may have signed any number.
+  const number = Math.min(document.latest?.number ?? 0, document.version) + 1;
   const release = {
     ...{ at: Math.floor(Date.now() / 1_000), by: session.shipper.name, description },
     ...{ previous: document.latest, replaces: document.all.release?.number ?? null },
@@ -290,8 +296,8 @@ function targetFor(document: AppDocument, sites: readonly string[] | null): Targ
   return sites?.[0] === undefined ? document.all : targetOf(document, sites[0]);
 }
 
-function groupFor(sites: readonly string[]): Group {
-  return { label: sites.join(", "), for: [{ site: sites }] };
+function groupFor(sites: readonly string[] | null): Group {
+  return sites === null ? EVERYONE : { label: sites.join(", "), for: [{ site: sites }] };
 }
 
 /** A team knows only the sites that have connected to the broker. */

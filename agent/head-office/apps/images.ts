@@ -1,5 +1,4 @@
 import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
-import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { UsageError } from "../../cli/command.ts";
 import { isJsonObject } from "../../platform/encoding/codec.ts";
@@ -161,8 +160,9 @@ async function copyImage(
 
 /** skopeo picks the platform from an index, but copies a single image whatever it is for. */
 async function copyPlatform(source: string, platform: NonNullable<(typeof PLATFORMS)[string]>) {
-  const layout = await mkdtemp(join(tmpdir(), "trivet-image-"));
   await mkdir(BLOBS, { recursive: true });
+  // skopeo renames each blob from here, so this must be on the cache's file system.
+  const layout = await mkdtemp(join(CACHE, "image-"));
   try {
     const { architecture, variant } = platform;
     const overrides = [

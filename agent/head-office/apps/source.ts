@@ -7,6 +7,7 @@ import { type FlagSpec, type ParsedArguments, refuseFlags, UsageError } from "..
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { findUnknownFields, parse } from "../../core/config/schema.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
+import { eventsOf } from "../../services/apps/format/hooks.ts";
 import { MANIFEST, SITE_VALUES, type SiteValues } from "../../services/apps/format/release.ts";
 import { isArchiveName } from "../../services/kubernetes/archives.ts";
 import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
@@ -101,9 +102,19 @@ async function renderChart(path: string, app: string, namespace: string, args: P
     toObjects(path, await runTool("helm", ...words)),
   ];
   const differing = objects.find((object, nth) => !isDeepStrictEqual(object, again[nth]));
-  if (differing === undefined) return objects;
+  if (differing === undefined) return [...objects, ...(await findUpgradeHooks(path, words, objects))];
   throw new UsageError(
     `The chart renders the ${differing.kind} ${differing.metadata.name} differently each time, for example with a random password or the time. Give it a fixed value. For a secret, use trivet app seal`,
+  );
+}
+
+/** Resolves with the hooks that the chart renders only if `.Release.IsUpgrade`. Some charts refuse to render that without a cluster. */
+async function findUpgradeHooks(path: string, words: readonly string[], known: readonly Manifest[]) {
+  const upgrade = toObjects(path, await runTool("helm", ...words, "--is-upgrade").catch(() => ""));
+  return upgrade.filter(
+    (hook) =>
+      eventsOf(hook).some((event) => event.endsWith("-upgrade")) &&
+      !known.some(({ kind, metadata }) => kind === hook.kind && metadata.name === hook.metadata.name),
   );
 }
 

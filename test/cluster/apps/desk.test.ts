@@ -32,15 +32,13 @@ t.test("apps at the desk", async (t) => {
   await office.hireTeam("menu");
   await team.until("app status till", /^0421 +absent/m);
   writeRandomImage(team.path("till.tar"), "shop.example/till:1", 300_000);
-  /** Deploys until the site has the release, and then kills the command, which would wait for Kubernetes. */
+  /** Deploys without waiting for the site, which cannot finish without Kubernetes. */
   const ship = async (desk: Desk, line: string, number: number): Promise<void> => {
-    const stops: (() => unknown)[] = [];
-    desk.start({ teardown: (stop) => void stops.push(stop) }, `app deploy ${line} --steps 100`);
+    await desk.run(`app deploy ${line} --steps 100 --soak 0s --skip 0421`);
     await office.until(
       "app status till",
       new RegExp(`^0421 +waiting +- -> ${number} +no box runs Kubernetes`, "m"),
     );
-    for (const stop of stops) await stop();
   };
 
   await t.test("bad input is refused before anything is sent", async (t) => {

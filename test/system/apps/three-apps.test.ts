@@ -101,6 +101,13 @@ t.test("two teams and the operator deploy three unlike apps at once", async (t) 
     for (const [manifest, refusal] of [
       [ingress("rules: [{ host: menu.example }]"), /^accepted/],
       [ingress("rules: [{ host: till.0421.shop.example }]"), /needs a host that its key allows/],
+      [
+        ingress("rules: [{ host: menu.example }]").replace(
+          "name: x",
+          "name: x, annotations: { traefik.ingress.kubernetes.io/router.pathmatcher: x }",
+        ),
+        /cannot use this annotation/,
+      ],
       [ingress("rules: [{}]"), /needs a host that its key allows/],
       [
         ingress("defaultBackend: { service: { name: x, port: { number: 80 } } }"),

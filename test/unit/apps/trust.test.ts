@@ -8,6 +8,7 @@ import {
   signAppDocument,
 } from "../../../agent/services/apps/format/app-document.ts";
 import type { CatalogEntry } from "../../../agent/services/apps/format/catalog.ts";
+import { parseState, revisionOf } from "../../../agent/services/apps/site/app-state.ts";
 import { accessSecrets, whyDenied } from "../../../agent/services/apps/site/app-tokens.ts";
 import { formatKeyLine } from "../../../agent/services/fleet/signature.ts";
 
@@ -49,6 +50,17 @@ t.test("a revocation keeps one document, and its version blocks no successor", a
     /before a key/,
     "a broker cannot replay an older one",
   );
+});
+
+t.test("a revoked key's counters do not keep its successor from restarting the pods", async (t) => {
+  const release = { sha256: "", bytes: 1, number: 1, origin: 1 };
+  const restartAfter = (present: number, restart: number) => {
+    const state = { ...parseState(undefined), good: { release, labels: {}, attempt: 0, restart: present } };
+    return revisionOf({ release, restart, attempt: 0 }, {}, state, 60)?.restart;
+  };
+  t.equal(restartAfter(40, 0), 40, "an honest counter stays");
+  t.equal(restartAfter(900, 60), 60);
+  t.equal(restartAfter(40, Number.MAX_SAFE_INTEGER), 40);
 });
 
 t.test("an app gets no SQL role above its team's, and never admin", async (t) => {

@@ -99,7 +99,9 @@ export class RolloutRun {
     let sites: readonly SiteProgress[] | null = [];
     for (const step of rollout.steps) {
       if (sites === null || step.version < this.#reached) continue;
-      log(`${step.label}: version ${formatVersion(step.version)}, soak time ${describeTime(soakMs)}`);
+      log(
+        `${step.label}: version ${formatVersion(step.version)}, soak time ${describeTime(step.soakMs ?? soakMs)}`,
+      );
       await this.#save();
       if (step.version > this.#reached) await subject.publish(bytesOf(step));
       this.#reached = step.version;
@@ -131,7 +133,8 @@ export class RolloutRun {
 
   /** Waits until the step's soak time is over and no site is pending, or a later step is published. Returns null if too many sites fail. */
   async #watch(subject: Subject, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
-    const { soakMs, deadlineMs, stopAt } = this.#options;
+    const { deadlineMs, stopAt } = this.#options;
+    const soakMs = step.soakMs ?? this.#options.soakMs;
     const beganMs = performance.now();
     let soakEndMs = Number.POSITIVE_INFINITY;
     for (let logged = ""; ; ) {

@@ -20,6 +20,8 @@ const ROLLOUT_STEP = object({
   version: integer(1),
   /** The rule conditions that select this step's sites. Empty means all sites. */
   for: v.array(record(v.string(), v.unknown())),
+  /** Overrides the rollout's soak time. */
+  soakMs: v.exactOptional(integer(0)),
   /** The signed document in base64. */
   document: v.pipe(v.string(), v.nonEmpty()),
 });
@@ -107,7 +109,7 @@ export function prepareRollout({
 /** The sites of one step. */
 export type Group = Pick<RolloutStep, "label" | "for">;
 
-const EVERYONE: Group = { label: "all sites", for: [] };
+export const EVERYONE: Group = { label: "all sites", for: [] };
 
 /** Each group includes the earlier ones, and the last has all sites. */
 export function groupsOf(pilots: readonly string[], shares: readonly number[]): readonly Group[] {

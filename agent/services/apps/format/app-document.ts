@@ -12,7 +12,7 @@ import { RELEASE_ID } from "./release.ts";
 const TARGET = object({
   /** Null if the site should not have the app. */
   release: v.nullable(RELEASE_ID),
-  /** A site restarts the app's pods when this number grows. */
+  /** A site restarts the app's pods when this number grows. Like `attempt`, it counts only up to the document's version. */
   restart: integer(0),
   /** A site tries a failed release again when this number grows. */
   attempt: integer(0),
@@ -32,14 +32,15 @@ const APP_DOCUMENT = object({
   all: TARGET,
   /** The exceptions to `all`, by site. */
   sites: record(NAME, TARGET),
-  /** Present in each step of a rollout but the last. It overrides the other fields at the sites that match one of the conditions. */
+  /** Present until a rollout has succeeded. It overrides the other fields at the sites that match one of the conditions, or at all without any. */
   rollout: v.exactOptional(object({ for: v.array(record(v.string(), v.unknown())), target: TARGET })),
 });
 export type AppDocument = Parsed<typeof APP_DOCUMENT>;
 
 export function targetOf({ fleet, all, sites, rollout }: AppDocument, site: string): Target {
-  if (rollout?.for.some((each) => ruleMatches({ for: each, set: {} }, { fleet, site, node: null }, {})))
-    return rollout.target;
+  const matches = (each: Record<string, unknown>) =>
+    ruleMatches({ for: each, set: {} }, { fleet, site, node: null }, {});
+  if (rollout && (rollout.for.length === 0 || rollout.for.some(matches))) return rollout.target;
   return (Object.hasOwn(sites, site) && sites[site]) || all;
 }
 

@@ -2,14 +2,14 @@ import type { Context } from "../../../platform/async/context.ts";
 import { randomHex } from "../../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
 import type { KubeClient, Manifest } from "../../kubernetes/node/kube-client.ts";
-import { Reconciler } from "../../kubernetes/node/reconciler.ts";
+import { REPORT_DELAY_MS, Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../format/app-report.ts";
 import type { CatalogEntry } from "../format/catalog.ts";
 import { type RenderOptions, render } from "../format/placeholders.ts";
 import { type Release, type ReleaseId, releaseFailed } from "../format/release.ts";
-import { AppObjects, withHashes } from "./app-objects.ts";
+import { AppObjects, pathsWithout, withHashes } from "./app-objects.ts";
 import { type AppState, changeState, isSameRevision, type Revision, type StateStore } from "./app-state.ts";
-import type { AppAccess } from "./app-tokens.ts";
+import { type AppAccess, isDenied } from "./app-tokens.ts";
 import { Installation } from "./installation.ts";
 import { Watchdog } from "./watchdog.ts";
 
@@ -49,6 +49,7 @@ export class AppController {
   #apps: readonly SiteApp[] = [];
   /** Each app's watchdog, and what it was made for. */
   readonly #watchdogs = new Map<string, { readonly input: string; readonly watchdog: Watchdog }>();
+  readonly #failingSinceMs = new Map<string, number>();
   #disturbance = { boxes: "", atMs: 0 };
 
   constructor(options: AppControllerOptions) {
@@ -66,9 +67,31 @@ export class AppController {
     for (const { name, entry, wanted, state } of client() === null ? [] : apps) {
       if (wanted === null && state.objects.length === 0 && state.good === null) continue;
       const input = [entry, wanted, wanted && isImported(wanted.release), state.failure?.revision];
-      this.#reconciler.ensure(`look after ${name}`, input, () => this.#tend(name), CHECK_MS);
+      this.#reconciler.ensure(`look after ${name}`, input, () => this.#attend(name), CHECK_MS);
     }
     this.#reconciler.sweep();
+  }
+
+  /** Records an error that does not pass, so that head office sees why the site makes no progress. */
+  async #attend(name: string): Promise<void> {
+    const { objects, clock } = this.#options;
+    try {
+      await this.#tend(name);
+      this.#failingSinceMs.delete(name);
+      if (this.#apps.some((app) => app.name === name && app.state.obstacle !== null))
+        await changeState(objects, name, () => ({ obstacle: null }));
+    } catch (error) {
+      // `failed` means that the goal has changed.
+      if (isTrivetError(error, "failed")) return;
+      const sinceMs = this.#failingSinceMs.get(name) ?? clock.nowMs();
+      this.#failingSinceMs.set(name, sinceMs);
+      const evidence = `Message:\n  ${messageOf(error)}`.slice(0, EVIDENCE_LENGTH_MAX);
+      if (clock.nowMs() >= sinceMs + REPORT_DELAY_MS)
+        await changeState(objects, name, ({ obstacle }) => ({
+          obstacle: obstacle ?? { reason: "a request to Kubernetes keeps failing", evidence },
+        }));
+      throw error;
+    }
   }
 
   async #tend(name: string): Promise<void> {
@@ -76,11 +99,16 @@ export class AppController {
     const [known, admin] = [this.#apps.find((each) => each.name === name), client()];
     if (known === undefined || admin === null) return;
     // The mirrored state may be stale, as after another box has run the controllers.
-    const state = await changeState(objects, name, ({ salt }) => ({
+    let state = await changeState(objects, name, ({ salt }) => ({
       salt: salt || randomHex(random, SALT_BYTES),
     }));
+    const cluster = new AppObjects({ app: name, entry: known.entry, admin, access });
+    // The operator may have lowered the app's role.
+    for (const path of state.objects.filter((each) => isDenied(each, known.entry))) {
+      await cluster.prune(path);
+      state = await changeState(objects, name, (now) => ({ objects: pathsWithout(now.objects, [path]) }));
+    }
     const app = { ...known, state };
-    const cluster = new AppObjects({ app: name, entry: app.entry, admin, access });
     const { wanted } = app;
     const isNew =
       wanted !== null && ![state.good, state.failure?.revision].some((each) => isSameRevision(each, wanted));
@@ -120,8 +148,6 @@ export class AppController {
 
   /** Deletes the app's objects. Its namespace and its volumes stay. */
   async #remove({ name, state, wanted }: SiteApp, cluster: AppObjects): Promise<void> {
-    // A team's rights may have been deleted.
-    if (state.objects.length > 0) await cluster.prepareNamespace();
     for (const path of state.objects) await cluster.prune(path);
     await changeState(this.#options.objects, name, () => ({
       ...{ good: null, trouble: null, begun: null, objects: [], volumes: [] },
@@ -157,7 +183,12 @@ export class AppController {
         change: (change) => changeState(objects, name, change),
         isWanted: () =>
           client() !== null &&
-          this.#apps.some((now) => now.name === name && isSameRevision(now.wanted, wanted)),
+          this.#apps.some(
+            (now) =>
+              now.name === name &&
+              isSameRevision(now.wanted, wanted) &&
+              now.entry.team?.role === entry.team?.role,
+          ),
         isBoxDown: () => boxesDown().length > 0,
       })
     );

@@ -10,6 +10,8 @@ import { conditionOf, isTask, type Live, listPods, namespaceOf } from "./health.
 const APP_LABEL = "trivet.local/app";
 /** On a pod template, a hash of the ConfigMaps and Secrets that it uses, and of the restart counter. On a task, a hash of the task. */
 export const HASH = "trivet.local/hash";
+/** The claims of a StatefulSet's further pods are not watched. */
+const REPLICAS_MAX = 100;
 const RBAC = "rbac.authorization.k8s.io";
 
 /** An object with the API paths of its collection and of itself. */
@@ -106,7 +108,7 @@ export class AppObjects {
   /** Creates or updates the object, and resolves with it. Rejects with `release-failed` if it is another app's, and as `KubeClient` does. */
   async apply(placed: Placed, isDryRun = false): Promise<Live> {
     const [{ app, access }, { client }] = [this.#options, this];
-    const { object, collection, path } = placed;
+    const [{ collection, path }, object] = [placed, withStrategy(placed.object)];
     const present = await this.get(placed);
     const owner = present?.metadata.labels?.[APP_LABEL];
     if (owner !== undefined && owner !== app)
@@ -129,19 +131,32 @@ export class AppObjects {
     return (await client.apply(complete, { collection, isDryRun })) as Live;
   }
 
-  /** Deletes the object if the app has created it. A claim is deleted only if it has never had a volume, whoever has created it. */
-  async prune(path: string): Promise<void> {
-    const { app, access } = this.#options;
-    const present = await this.get({ path });
-    const owner = present?.metadata.labels?.[APP_LABEL];
-    if (present === null || owner === app) await revokeToken(access, path);
-    if (present === null || present.kind === "PersistentVolume") return;
-    const isUnused = present.status?.phase === "Pending";
-    if (present.kind === "PersistentVolumeClaim" ? isUnused : owner === app) await this.delete({ path });
+  /** Says which of the `volumes` would be replaced with an empty one if the object were applied. Resolves with null if none would. */
+  async describeLostVolume(placed: Placed, volumes: readonly string[]): Promise<string | null> {
+    for (const path of claimsFor(placed).filter((claim) => volumes.includes(claim)))
+      if ((await this.get({ path })) === null && (await this.get(placed)) === null)
+        return `the claim ${path.split("/").at(-1)} is gone. Restore its data, or accept an empty volume with trivet app retry`;
+    return null;
   }
 
-  async delete({ path }: Pick<Placed, "path">): Promise<void> {
-    await this.client.request("DELETE", path, { propagationPolicy: "Background" }).catch(ignore("not-found"));
+  /**
+   * Deletes the object if the app has created it. A claim is deleted only if it has never had a volume, whoever has created it. This uses the
+   * agent's own rights, since the app's may have shrunk. So pass only a path that the app has been allowed to use.
+   */
+  async prune(path: string): Promise<void> {
+    const { app, entry, access, admin } = this.#options;
+    const present = await admin.get<Live>(path);
+    const owner = present?.metadata.labels?.[APP_LABEL];
+    // A team can remove the label.
+    if (present === null || owner === app || entry.team) await revokeToken(access, path);
+    if (present === null || present.kind === "PersistentVolume") return;
+    const isUnused = present.status?.phase === "Pending";
+    if (present.kind === "PersistentVolumeClaim" ? isUnused : owner === app)
+      await this.delete({ path }, admin);
+  }
+
+  async delete({ path }: Pick<Placed, "path">, client = this.client): Promise<void> {
+    await client.request("DELETE", path, { propagationPolicy: "Background" }).catch(ignore("not-found"));
   }
 
   /** Deletes a StatefulSet's outdated pods that are not ready, because its rollout would wait for them forever (kubernetes#67250). */
@@ -164,6 +179,37 @@ export class AppObjects {
       ({ spec: { scaleTargetRef: target } }) => target.kind === kind && target.name === metadata.name,
     );
   }
+}
+
+/** Returns the API paths of the claims that applying the object creates. */
+export function claimsFor({ object: { kind, metadata, spec }, path }: Placed): readonly string[] {
+  if (kind === "PersistentVolumeClaim") return [path];
+  const {
+    volumeClaimTemplates: templates = [],
+    replicas = 1,
+    ordinals,
+  } = kind === "StatefulSet" ? Object(spec) : {};
+  return Array.from(
+    { length: Math.min(replicas, REPLICAS_MAX) },
+    (_, nth) => (ordinals?.start ?? 0) + nth,
+  ).flatMap((ordinal) =>
+    templates.map(
+      (template: Manifest) =>
+        `/api/v1/namespaces/${metadata.namespace}/persistentvolumeclaims/${encodeURIComponent(`${template.metadata?.name}-${metadata.name}-${ordinal}`)}`,
+    ),
+  );
+}
+
+/** Spells out a Deployment's default strategy. Server-side apply removes only its own fields, so `Recreate` would otherwise be refused later. */
+function withStrategy(object: Manifest): Manifest {
+  const spec = Object(object["spec"]);
+  if (object.kind !== "Deployment" || object.apiVersion !== "apps/v1" || spec.strategy?.type === "Recreate")
+    return object;
+  const rollingUpdate = { maxSurge: "25%", maxUnavailable: "25%", ...spec.strategy?.rollingUpdate };
+  return {
+    ...object,
+    spec: { ...spec, strategy: { type: "RollingUpdate", ...spec.strategy, rollingUpdate } },
+  };
 }
 
 /** True for the kinds that other objects depend on. They are applied first, and never deleted. */

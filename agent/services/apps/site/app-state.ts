@@ -35,6 +35,8 @@ export interface AppState {
   readonly failure: (Trouble & { readonly revision: Revision }) | null;
   /** Why the wanted revision cannot be installed yet. */
   readonly wait: { readonly reason: string; readonly revision: Revision } | null;
+  /** The error that has kept the site from changing the app for a while. */
+  readonly obstacle: Trouble | null;
   /** Null unless Kubernetes may have objects of another revision than `good`. `hooks` counts the hooks that have completed. */
   readonly begun: { readonly revision: Revision; readonly hooks: number } | null;
   /** The API paths of all objects that the app may have created. */
@@ -48,7 +50,7 @@ export interface AppState {
 export type StateStore = Pick<ObjectsService, "get" | "write">;
 
 const EMPTY: AppState = {
-  ...{ good: null, readyMs: 0, trouble: null, failure: null, wait: null, begun: null },
+  ...{ good: null, readyMs: 0, trouble: null, failure: null, wait: null, obstacle: null, begun: null },
   ...{ objects: [], volumes: [], salt: "" },
 };
 
@@ -56,17 +58,18 @@ export function parseState(body: Uint8Array | undefined): AppState {
   return { ...EMPTY, ...parseJsonObject(body ?? "") };
 }
 
-/** Returns the revision that the site should run, or null if it should not have the app. */
+/** Returns the revision that the site should run, or null if it should not have the app. `version` is the `rankOf` the document. */
 export function revisionOf(
   { release, restart, attempt }: Target,
   labels: Revision["labels"],
   { good }: AppState,
+  version: number,
 ): Revision | null {
   // A document drops a site's own counters at the next release. That must not restart the pods once more.
-  const highest = {
-    restart: Math.max(restart, good?.restart ?? 0),
-    attempt: Math.max(attempt, good?.attempt ?? 0),
-  };
+  // But a counter above the document's version comes from a key that has been revoked since.
+  const highestOf = (given: number, present = 0) =>
+    Math.max(0, ...[given, present].filter((counter) => counter <= version));
+  const highest = { restart: highestOf(restart, good?.restart), attempt: highestOf(attempt, good?.attempt) };
   return release && { release, labels, ...highest };
 }
 

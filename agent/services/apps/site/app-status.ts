@@ -16,15 +16,17 @@ export function summarize({ wanted, state }: SiteApp, obstacle: string | null): 
     ...(evidence && { evidence }),
     ...(isExcused && { isExcused }),
   });
-  if (wanted === null)
-    return { ...numbers, state: good === null && objects.length === 0 ? "absent" : "installing" };
+  const busy: Summary = state.obstacle
+    ? because("waiting", state.obstacle)
+    : { ...numbers, state: "installing" };
+  if (wanted === null) return good === null && objects.length === 0 ? { ...numbers, state: "absent" } : busy;
   if (isSameRevision(good, wanted)) {
-    if (state.begun !== null) return { ...numbers, state: "installing" };
+    if (state.begun !== null) return busy;
     return trouble ? because("unhealthy", trouble) : { ...numbers, state: "ready" };
   }
   if (failure && isSameRevision(failure.revision, wanted)) return because("failed", failure);
   const reason = wait && isSameRevision(wait.revision, wanted) ? wait.reason : obstacle;
-  return reason === null ? { ...numbers, state: "installing" } : because("waiting", { reason });
+  return reason === null ? busy : because("waiting", { reason });
 }
 
 /** The running release's health is a problem whatever becomes of the next one. */
@@ -38,6 +40,10 @@ export function findProblems(
     state === "failed" &&
       createProblem("a-release-has-failed", subject, `Release ${wanted} of ${name} has failed: ${reason}`),
     state === "waiting" &&
-      createProblem("a-release-is-waiting", subject, `Release ${wanted} of ${name} waits: ${reason}`),
+      createProblem(
+        "a-release-is-waiting",
+        subject,
+        `${wanted === null ? "The removal" : `Release ${wanted}`} of ${name} waits: ${reason}`,
+      ),
   ].flatMap((problem) => problem || []);
 }

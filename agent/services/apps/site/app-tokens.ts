@@ -40,6 +40,12 @@ export function whyDenied({ kind, metadata: { name } }: Manifest, { team }: Cata
   return `it refers to ${name}, which needs a key from trivet app key --role ${role}`;
 }
 
+/** True if `path` is the API path of an access Secret whose role the app may not have. */
+export function isDenied(path: string, entry: CatalogEntry): boolean {
+  const name = `trivet-access-${tokenAt(path)?.role}`;
+  return whyDenied({ apiVersion: "v1", kind: "Secret", metadata: { name } }, entry) !== null;
+}
+
 export function isAccessSecret(path: string): boolean {
   return tokenAt(path) !== null;
 }

@@ -1,13 +1,14 @@
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import type { Manifest } from "../../kubernetes/node/kube-client.ts";
+import { ignore, type Manifest } from "../../kubernetes/node/kube-client.ts";
 import type { CatalogEntry } from "../format/catalog.ts";
 import { eventsOf, hooksFor, installOrder, isDeletedAfterSuccess } from "../format/hooks.ts";
 import { releaseFailed } from "../format/release.ts";
 import {
   type AppObjects,
   annotated,
+  claimsFor,
   HASH,
   hashOf,
   isFoundation,
@@ -21,6 +22,7 @@ import { claimsOf, collectEvidence, type Fault, findFault, hasFailed, isTask, ru
 const POLL_MS = 1_000;
 /** How long Kubernetes may refuse an object. A new kind, or a team's new rights, take a moment to arrive. */
 const ACCEPT_MS = 30_000;
+const TTL_S_MIN = 86_400;
 /** On a task, identifies the installation that has created it. */
 const RUN = "trivet.local/run";
 
@@ -58,18 +60,21 @@ export class Installation {
     if (denial) throw releaseFailed(denial);
     const all = await this.#place();
     const ordinary = all.filter(({ object }) => eventsOf(object).length === 0);
+    const lasting = lastingOf(all);
+    for (const each of all) await this.#accepted(each, ACCEPT_MS, () => this.#tryOut(each));
     // Only `trivet app retry` accepts an empty volume in place of a lost one.
     const isRetry = revision.attempt > (good?.attempt ?? 0);
-    for (const claim of ordinary.filter(({ path }) => volumes.includes(path) && !isRetry))
-      if ((await cluster.get(claim)) === null) throw releaseFailed(describeLostVolume(claim));
-    for (const each of ordinary.filter(({ object }) => !isTask(object)))
-      await this.#accepted(each, ACCEPT_MS, () => cluster.apply(each, true));
+    for (const each of isRetry ? [] : lasting) {
+      const loss = await cluster.describeLostVolume(each, volumes);
+      if (loss !== null) throw releaseFailed(loss);
+    }
 
     // Record the objects first, so that they can be pruned even if this box dies now.
     const { begun } = await change((state) => ({
       begun: isSameRevision(state.begun?.revision, revision) ? state.begun : { revision, hooks: 0 },
       objects: [...new Set([...state.objects, ...all.map(({ path }) => path)])],
       wait: null,
+      obstacle: null,
     }));
     const run = hashOf(revision, salt);
     const placedHooks = (when: "pre" | "post") =>
@@ -80,7 +85,10 @@ export class Installation {
     const [before, after] = [placedHooks("pre"), placedHooks("post")];
     await this.#apply(all.slice(0, secrets.length), timeoutMs);
     await this.#runHooks(before, 0, begun?.hooks ?? 0, run);
-    await this.#apply(ordinary, timeoutMs);
+    await this.#apply(
+      lasting.filter((each) => !after.includes(each)),
+      timeoutMs,
+    );
     const tasks = ordinary.filter(({ object }) => isTask(object));
     for (const task of tasks) await (isUpgrade ? this.#start(task, run, false) : this.#forgetFailure(task));
     await this.#untilReady(isUpgrade ? ordinary : ordinary.filter((each) => !tasks.includes(each)));
@@ -88,7 +96,7 @@ export class Installation {
     await this.#prune(all);
     await change((state) => ({
       ...{ good: revision, readyMs: clock.wallMs(), trouble: null, failure: null, begun: null },
-      volumes: state.volumes.filter((path) => !isRetry && state.objects.includes(path)),
+      volumes: isRetry ? [] : lasting.flatMap(claimsFor).filter((path) => state.volumes.includes(path)),
     }));
   }
 
@@ -96,8 +104,8 @@ export class Installation {
   async restore({ volumes }: AppState): Promise<void> {
     const { cluster, change, clock } = this.#options;
     const all = await this.#place();
-    for (const each of all.filter(({ object }) => eventsOf(object).length === 0)) {
-      const isLost = volumes.includes(each.path) && (await cluster.get(each)) === null;
+    for (const each of lastingOf(all)) {
+      const isLost = (await cluster.describeLostVolume(each, volumes)) !== null;
       if (isTask(each.object)) await this.#forgetFailure(each);
       // An object that cannot go back, such as a claim that has grown, must not keep the others from it.
       else if (!isLost)
@@ -119,6 +127,15 @@ export class Installation {
     await cluster.prepareNamespace();
     await this.#apply(await place(objects.filter(isFoundation)), ACCEPT_MS);
     return place(withAccessSecrets(objects, entry).filter((object) => !isFoundation(object)));
+  }
+
+  /** Rejects if Kubernetes would refuse the object, as far as that can be known before the others exist. */
+  #tryOut(placed: Placed): Promise<unknown> {
+    const { cluster } = this.#options;
+    // These cannot be changed in place. Reading one at least shows that it is within the app's rights.
+    if (isTask(placed.object) || placed.object.kind === "Pod") return cluster.get(placed);
+    // A binding's role may be part of this release.
+    return cluster.apply(placed, true).catch(ignore("not-found"));
   }
 
   async #apply(all: readonly Placed[], timeoutMs: number): Promise<void> {
@@ -146,7 +163,8 @@ export class Installation {
     const { cluster } = this.#options;
     return this.#accepted(task, 2 * ACCEPT_MS, async () => {
       const present = await cluster.get(task);
-      if (present === null) return cluster.apply({ ...task, object: annotated(task.object, { [RUN]: run }) });
+      if (present === null)
+        return cluster.apply({ ...task, object: annotated(withLongTtl(task.object), { [RUN]: run }) });
       const { annotations = {} } = present.metadata;
       const isSame = annotations[HASH] === Object(task.object.metadata["annotations"])[HASH];
       if (annotations[RUN] === run || (!isHook && isSame && !hasFailed(present))) return null;
@@ -171,8 +189,10 @@ export class Installation {
         ({ collection, object }) => runsPods(collection) && object.kind !== "CronJob",
       )) {
         const live = await cluster.get(placed);
-        // A Job with `ttlSecondsAfterFinished: 0` may be gone before it is seen to end. Helm takes that for a success too.
-        if (live === null) continue;
+        if (live === null)
+          throw releaseFailed(
+            `${placed.object.kind} ${placed.object.metadata.name} was deleted before it was ready`,
+          );
         await cluster.deleteStuckPods(live);
         // Pods may crash until what they need has started, so a crash matters only while the object is not ready.
         if ((await findFault(cluster.client, live, () => false)) === null) continue;
@@ -244,8 +264,26 @@ export function withAccessSecrets(objects: readonly Manifest[], entry: CatalogEn
   );
 }
 
-export function describeLostVolume({ object }: Placed): string {
-  return `the claim ${object.metadata.name} is gone. Restore its data, or accept an empty volume with trivet app retry`;
+/**
+ * Returns the objects that belong to an installed revision. They include the hooks that stay and do not run, such as a Secret that both a
+ * migration and the pods use.
+ */
+export function lastingOf(all: readonly Placed[]): readonly Placed[] {
+  const isOrdinary = ({ object }: Placed): boolean => eventsOf(object).length === 0;
+  const paths = new Set(all.filter(isOrdinary).map(({ path }) => path));
+  return all.filter(
+    (each) =>
+      isOrdinary(each) ||
+      !(isTask(each.object) || isDeletedAfterSuccess(each.object) || paths.has(each.path)),
+  );
+}
+
+/** Keeps Kubernetes from deleting a Job before the site has seen how it ended. */
+function withLongTtl(task: Manifest): Manifest {
+  const spec = Object(task["spec"]);
+  return spec.ttlSecondsAfterFinished < TTL_S_MIN
+    ? { ...task, spec: { ...spec, ttlSecondsAfterFinished: TTL_S_MIN } }
+    : task;
 }
 
 function isRefusal(error: unknown): boolean {

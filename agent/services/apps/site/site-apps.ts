@@ -217,10 +217,10 @@ export class SiteApps implements AppsLink {
       const [bytes, state] = [stored.get(`document.${name}`), parseState(stored.get(`state.${name}`))];
       const document: AppDocument | undefined = bytes && parseAppDocument(bytes);
       const target = document && targetOf(document, enrolment.site);
-      const wanted = target ? revisionOf(target, documents.site?.labels ?? {}, state) : state.good;
       const seen = bytes
         ? rankOf(bytes, { fleet: enrolment.fleet, app: name, entry, artifactKeys: keys })
         : null;
+      const wanted = target ? revisionOf(target, documents.site?.labels ?? {}, state, seen ?? 0) : state.good;
       return { name, entry, state, wanted, seen };
     });
     const registry = this.#catalog?.registry ?? "";

@@ -2,12 +2,11 @@ import type { Clock } from "../../../platform/clock.ts";
 import { messageOf } from "../../../platform/trivet-error.ts";
 import type { Manifest } from "../../kubernetes/node/kube-client.ts";
 import type { CatalogEntry } from "../format/catalog.ts";
-import { eventsOf } from "../format/hooks.ts";
-import { type AppObjects, isFoundation, type Placed } from "./app-objects.ts";
+import { type AppObjects, claimsFor, isFoundation, type Placed } from "./app-objects.ts";
 import type { AppState, Trouble } from "./app-state.ts";
 import { isAccessSecret } from "./app-tokens.ts";
 import { collectEvidence, type Fault, findFault, isTask, runsPods } from "./health.ts";
-import { describeLostVolume, withAccessSecrets } from "./installation.ts";
+import { lastingOf, withAccessSecrets } from "./installation.ts";
 
 const REPAIR_MS = 30_000;
 /** Pods may be unready for this long, as they are when they move or scale. */
@@ -50,26 +49,30 @@ export class Watchdog {
     const { clock } = this.#options;
     const volumes = new Set(state.volumes);
     if (clock.nowMs() >= this.#repairedMs + REPAIR_MS) {
-      this.#damage = await this.#repair(state, volumes);
+      this.#damage = await this.#repair(volumes);
       this.#repairedMs = clock.nowMs();
     }
-    return { volumes: [...volumes], trouble: this.#damage ?? (await this.#findTrouble(state)) };
+    // The operator may have raised the app's role again, so that the repair has created an access Secret.
+    const objects = [...new Set([...state.objects, ...this.#placed.map(({ path }) => path)])];
+    return { objects, volumes: [...volumes], trouble: this.#damage ?? (await this.#findTrouble(state)) };
   }
 
   /** Adds the claims that have a volume to `volumes`. Resolves with what it could not repair. */
-  async #repair(state: AppState, volumes: Set<string>): Promise<Trouble | null> {
+  async #repair(volumes: Set<string>): Promise<Trouble | null> {
     const { entry, cluster, objects } = this.#options;
-    const ordinary = withAccessSecrets(objects, entry).filter((object) => eventsOf(object).length === 0);
+    const all = withAccessSecrets(objects, entry);
     const troubles: Trouble[] = [];
-    const repair = async (all: readonly Placed[]): Promise<void> => {
-      for (const placed of all.filter(({ object }) => !isTask(object))) {
+    const repair = async (some: readonly Placed[]): Promise<void> => {
+      for (const placed of some.filter(({ object }) => !isTask(object))) {
         const { path, object } = placed;
         const present = await cluster.get(placed);
-        if (present?.kind === "PersistentVolumeClaim" && present.status?.phase === "Bound") volumes.add(path);
+        for (const claim of claimsFor(placed).filter((each) => !volumes.has(each)))
+          if ((await cluster.get({ path: claim }))?.status?.phase === "Bound") volumes.add(claim);
+        const loss = present === null ? await cluster.describeLostVolume(placed, [...volumes]) : null;
         // A token may be revoked without a change to its Secret.
         const isUnchanged =
           present?.metadata.resourceVersion === (this.#versions.get(path) ?? "") && !isAccessSecret(path);
-        if (present === null && volumes.has(path)) troubles.push({ reason: describeLostVolume(placed) });
+        if (loss !== null) troubles.push({ reason: loss });
         else if (!isUnchanged)
           await cluster.apply(placed).then(
             ({ metadata }) => this.#versions.set(path, metadata.resourceVersion),
@@ -82,15 +85,9 @@ export class Watchdog {
       }
     };
     await cluster.prepareNamespace();
-    await repair(await cluster.place(ordinary.filter(isFoundation)));
-    this.#placed = await cluster.place(ordinary.filter((object) => !isFoundation(object)));
+    await repair(await cluster.place(all.filter(isFoundation)));
+    this.#placed = lastingOf(await cluster.place(all.filter((object) => !isFoundation(object))));
     await repair(this.#placed);
-    // The operator may have lowered the app's role since it was installed.
-    const allowed = (
-      await cluster.place(withAccessSecrets(objects, entry).filter(({ kind }) => kind === "Secret"))
-    ).map(({ path }) => path);
-    for (const path of state.objects)
-      if (isAccessSecret(path) && !allowed.includes(path)) await cluster.prune(path);
     return troubles[0] ?? null;
   }
 

@@ -256,6 +256,13 @@ const API_SERVICE_POLICY = policy(
   },
 );
 
+/** Other annotations of Traefik and ingress-nginx can add to a rule, and so claim another app's host. */
+const HARMLESS_ANNOTATIONS = [
+  "router[.](entrypoints|middlewares|tls)",
+  "service[.](serversscheme|passhostheader|sticky[.].*)",
+  "ssl-redirect|backend-protocol|proxy-body-size|proxy-[a-z]+-timeout",
+];
+
 /**
  * Keeps a team's app from what all namespaces share, which RBAC does not cover. It judges every request in the team's namespace, because the
  * app's own pods may have rights there too. `AppObjects` labels that namespace, and puts a pattern of its host names on it.
@@ -284,6 +291,10 @@ const TEAM_POLICY = policy(
           "variables.spec.?tls.orValue([]).all(t, t.?hosts.orValue([]).all(h, h.matches(variables.hosts)))",
         ].join(" && "),
         message: "Each rule of a team's Ingress needs a host that its key allows. See trivet app key --host.",
+      },
+      {
+        expression: `object.metadata.?annotations.orValue({}).all(key, !key.contains('ingress.kubernetes.io/') || key.matches('/(${HARMLESS_ANNOTATIONS.join("|")})$'))`,
+        message: "A team cannot use this annotation of the ingress controller. See the list in docs/apps.md.",
       },
       {
         expression: "!has(variables.spec.externalIPs) || size(variables.spec.externalIPs) == 0",
