@@ -79,7 +79,7 @@ try {
   );
   await deploying;
   say(
-    "a change of YAML, with all four steps of its rollout",
+    "a change of YAML, with its whole rollout",
     `${(((await countBytes()) - before) / 1_000).toFixed(1)} kB`,
   );
 } finally {

@@ -51,7 +51,7 @@ export async function rollOutApps(
         }),
       );
       say(
-        `five apps get their ${edition} release at once, in three steps each`,
+        `five apps get their ${edition} release at once`,
         `${((performance.now() - startMs) / 1_000).toFixed(1)} s`,
       );
     }
