@@ -64,7 +64,7 @@ t.test("awkward releases end as they should", async (t) => {
   const line = `app deploy db db.tar ${QUICKLY.join(" ")}`;
   const kubectl = (words: string) => box.kubectl(`--namespace=db ${words}`);
   const untilWord = (word: string) =>
-    box.untilShown("--namespace=db exec deploy/web -- printenv WORD", new RegExp(word));
+    box.untilShown("--namespace=db exec deploy/web -- env", new RegExp(`WORD=${word}`));
   const step = stepsOf(t);
 
   await step("a rollback restores a Secret that is a hook, and the strategy can change", async () => {
