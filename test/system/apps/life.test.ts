@@ -90,6 +90,8 @@ t.test("a team's chart is deployed, changed, repaired, rolled back and removed",
         /value: NOK.*nodePort: 30081|nodePort: 30081.*value: NOK/s,
         90_000,
       );
+      // All pods write the same page, so none with the changed value may be left to start later.
+      await kubectl("rollout status deployment/menu");
       await untilAnswer(MENU, "2 correct horse NOK");
       t.equal(await kubectl("get deployment menu --output=jsonpath={.spec.replicas}"), "2");
       t.equal(await migrations(), before);
