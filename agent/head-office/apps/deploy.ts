@@ -315,6 +315,8 @@ function readSites(
   const sites = args.list(flag).flatMap((list) => list.split(","));
   const unknown = sites.find((site) => !isKnown(site));
   if (unknown !== undefined)
-    throw new UsageError(`--${flag}: the fleet has no site ${JSON.stringify(unknown)}`);
+    throw new UsageError(
+      `--${flag}: the fleet has no site ${JSON.stringify(unknown)}. With a team's key, a site counts only once it has connected`,
+    );
   return sites.length > 0 ? sites : null;
 }

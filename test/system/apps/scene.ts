@@ -14,6 +14,19 @@ export const QUICKLY = ["--steps=100", "--soak=0s"];
 
 /** Site 0421 with real Kubernetes behind NAT, and a head office with the fleet's own server. Site 0007 is enrolled, but has no box. */
 export async function openScene(t: Pick<Test, "teardown">, names: readonly string[]) {
+  const scene = await prepareScene(t, names, "0421", "0007");
+  for (const box of scene.shop.boxes) scene.boot(box);
+  await scene.box.untilHealthy(names.length);
+  await scene.office.until("fleet status 0421", new RegExp(`boxes +${names.length}\n`));
+  return scene;
+}
+
+/** Like `openScene`, but the boxes are off, and only `sites` are enrolled. */
+export async function prepareScene(
+  t: Pick<Test, "teardown">,
+  names: readonly string[],
+  ...sites: readonly string[]
+) {
   needPrograms("helm", "skopeo");
   const shop = await Shop.open(names, 1);
   t.teardown(() => shop.close());
@@ -29,23 +42,19 @@ export async function openScene(t: Pick<Test, "teardown">, names: readonly strin
   const office = await Office.openAt(
     t,
     { address: OFFICE, enter: outside.enter, timeoutMs: COMMAND_MS },
-    "0421",
-    "0007",
+    ...sites,
   );
   await office.server.startRegistry();
   await cp(office.path("secrets/artifact.key.pem"), office.path("keys/shop.pem"));
-  const boot = (box: Box) =>
+  const boot = (box: Box, bytesPerS = 100_000_000) =>
     box.boot(
       "--site-file",
       office.path("secrets/0421.site"),
       "--artifact-keys",
       office.path("keys"),
-      "--update-rate=100000000",
+      `--update-rate=${bytesPerS}`,
     );
-  shop.boxes.forEach(boot);
   const [box] = shop.boxes as [Box];
-  await box.untilHealthy(names.length);
-  await office.until("fleet status 0421", new RegExp(`boxes +${names.length}\n`));
   const ask = async (port: number, path = "/") =>
     (await shop.customer.ask(`http://${box.address}:${port}${path}`, { timeoutMs: 5_000 })).trim();
   const untilAnswer = (port: number, wanted: string) =>

@@ -1,0 +1,44 @@
+import { t } from "tap";
+import { writeRandomImage } from "../kubernetes/images.ts";
+import { eventually } from "../kubernetes/shop.ts";
+import { prepareMenu, prepareScene, QUICKLY, seal } from "./scene.ts";
+
+const MENU = 30_081;
+const PICTURES = "shop.example/pictures:1";
+const LAYER_BYTES = 40_000_000;
+const BYTES_PER_S = 2_000_000;
+
+t.test("a later site gets the app, and resumes its download after a power cut", async (t) => {
+  const { office, box, boot, untilAnswer, countBytes } = await prepareScene(t, ["shop-1"], "0007");
+  const team = await office.hireTeam("menu");
+  await prepareMenu(t, team);
+  writeRandomImage(team.path("pictures.tar"), PICTURES, LAYER_BYTES);
+  await team.write({
+    "secret.yaml": `password: ${await seal(team, "menu", "hunter2")}`,
+    "menu/templates/pictures.yaml": JSON.stringify({
+      apiVersion: "v1",
+      kind: "PodTemplate",
+      metadata: { name: "pictures" },
+      template: { spec: { containers: [{ name: "pictures", image: PICTURES }] } },
+    }),
+  });
+  const flags = ["--values=secret.yaml", "--arch=amd64", ...QUICKLY];
+  await team.run("app deploy menu menu.tar pictures.tar", ...flags);
+
+  await office.run("site create 0421");
+  await office.reloadBroker();
+  const before = await countBytes();
+  const share = async (): Promise<number> => ((await countBytes()) - before) / LAYER_BYTES;
+  boot(box, BYTES_PER_S);
+  await eventually("half of the layer has arrived", async () => (await share()) > 0.5);
+  await box.cutPower();
+  t.ok((await share()) < 1, "the download was interrupted");
+
+  boot(box, BYTES_PER_S);
+  await untilAnswer(MENU, "1 hunter2 SEK");
+  const total = await share();
+  t.ok(
+    total < 1.4,
+    `the download has continued, and the site has fetched ${total.toFixed(2)} times the layer`,
+  );
+});
