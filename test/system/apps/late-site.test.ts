@@ -5,6 +5,20 @@ import { prepareMenu, prepareScene, QUICKLY, seal } from "./scene.ts";
 
 const MENU = 30_081;
 const PICTURES = "shop.example/pictures:1";
+/** It has no pod, because the image has no program. */
+const PICTURES_DEPLOYMENT = {
+  apiVersion: "apps/v1",
+  kind: "Deployment",
+  metadata: { name: "pictures" },
+  spec: {
+    replicas: 0,
+    selector: { matchLabels: { app: "pictures" } },
+    template: {
+      metadata: { labels: { app: "pictures" } },
+      spec: { containers: [{ name: "pictures", image: PICTURES }] },
+    },
+  },
+};
 const LAYER_BYTES = 40_000_000;
 const BYTES_PER_S = 2_000_000;
 
@@ -15,12 +29,7 @@ t.test("a later site gets the app, and resumes its download after a power cut", 
   writeRandomImage(team.path("pictures.tar"), PICTURES, LAYER_BYTES);
   await team.write({
     "secret.yaml": `password: ${await seal(team, "menu", "hunter2")}`,
-    "menu/templates/pictures.yaml": JSON.stringify({
-      apiVersion: "v1",
-      kind: "PodTemplate",
-      metadata: { name: "pictures" },
-      template: { spec: { containers: [{ name: "pictures", image: PICTURES }] } },
-    }),
+    "menu/templates/pictures.yaml": JSON.stringify(PICTURES_DEPLOYMENT),
   });
   const flags = ["--values=secret.yaml", "--arch=amd64", ...QUICKLY];
   await team.run("app deploy menu menu.tar pictures.tar", ...flags);
@@ -37,8 +46,7 @@ t.test("a later site gets the app, and resumes its download after a power cut", 
   boot(box, BYTES_PER_S);
   await untilAnswer(MENU, "1 hunter2 SEK");
   const total = await share();
-  t.ok(
-    total < 1.4,
-    `the download has continued, and the site has fetched ${total.toFixed(2)} times the layer`,
-  );
+  t.comment(`The site has fetched ${total.toFixed(2)} times the layer.`);
+  t.ok(total > 1, "the installation has waited for all images");
+  t.ok(total < 1.4, "the download has continued where it had stopped");
 });

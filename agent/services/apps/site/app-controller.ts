@@ -32,7 +32,7 @@ export interface AppControllerOptions extends Context {
   readonly client: () => KubeClient | null;
   /** See `Downloads.releaseOf`. */
   readonly releaseOf: (id: ReleaseId) => Release | undefined;
-  /** True once all boxes that are ready have the release's images. */
+  /** True once a box is ready, and all that are have the release's images. */
   readonly isImported: (id: ReleaseId) => boolean;
   /** Returns the names of the boxes that run Kubernetes but are not ready. */
   readonly boxesDown: () => readonly string[];

@@ -329,8 +329,10 @@ export class SiteApps implements AppsLink {
 
   #isImported(id: ReleaseId): boolean {
     const nodes = new Map([...this.#peers, [this.#options.nodeId, this.presence]]);
-    return this.#boxes.every(
-      ({ nodeId, isReady }) => !isReady || nodes.get(nodeId)?.imported?.includes(shortHash(id)),
+    // No box is ready yet when a site has just been switched on.
+    const ready = this.#boxes.filter(({ isReady }) => isReady);
+    return (
+      ready.length > 0 && ready.every(({ nodeId }) => nodes.get(nodeId)?.imported?.includes(shortHash(id)))
     );
   }
 
