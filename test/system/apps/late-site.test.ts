@@ -22,7 +22,7 @@ const PICTURES_DEPLOYMENT = {
 const LAYER_BYTES = 40_000_000;
 const BYTES_PER_S = 2_000_000;
 
-t.test("a later site gets the app, and resumes its download after a power cut", async (t) => {
+t.test("a later site gets the app, despite a stopped registry and a power cut", async (t) => {
   const { office, box, boot, untilAnswer, countBytes } = await prepareScene(t, ["shop-1"], "0007");
   const team = await office.hireTeam("menu");
   await prepareMenu(t, team);
@@ -36,9 +36,12 @@ t.test("a later site gets the app, and resumes its download after a power cut", 
 
   await office.run("site create 0421");
   await office.reloadBroker();
+  await office.server.stopRegistry();
+  boot(box, BYTES_PER_S);
+  t.comment(await team.until("app status menu", /^0421 +waiting +- -> 1 .*ECONNREFUSED/m));
+  await office.server.startRegistry();
   const before = await countBytes();
   const share = async (): Promise<number> => ((await countBytes()) - before) / LAYER_BYTES;
-  boot(box, BYTES_PER_S);
   await eventually("half of the layer has arrived", async () => (await share()) > 0.5);
   await box.cutPower();
   t.ok((await share()) < 1, "the download was interrupted");
