@@ -23,6 +23,9 @@ t.test("three quiescent agents", async (t) => {
     );
     return { leader, term: raft.term, others: agents.filter((agent) => agent !== leader) };
   };
+  // A leader whose detour takes long hands over. That starts a term too, but without a pre-vote, and nobody waits for it.
+  const countTimeouts = (): number =>
+    agents.flatMap(({ lines }) => lines).filter((line) => line.includes("role=pre-candidate")).length;
   const failOver = async (how: string, strike: (leader: AgentProcess) => Promise<void>) => {
     const { leader, term, others } = await untilResting();
     await strike(leader);
@@ -50,12 +53,14 @@ t.test("three quiescent agents", async (t) => {
     await network.setFaults({});
 
     // Heartbeat responses go through this broker, and nothing acknowledges them during quiescence.
-    const { leader, term, others } = await untilResting();
+    const { leader, others } = await untilResting();
+    const timeouts = countTimeouts();
     await network.setFaults({ ports: [{ host: agents.indexOf(leader), port: MQTT_PORT, how: "lost" }] });
     for (const agent of others)
       await agent.untilStatus("the link is down", ({ links }) => links.some(({ up }) => !up));
     await network.setFaults({});
-    t.equal((await untilResting()).term, term, "a silent broker costs a detour, and no election");
+    await untilResting();
+    t.equal(countTimeouts(), timeouts, "a silent broker costs a detour, and no election timeout");
   }
   t.strictSame(cluster.termsWithSeveralLeaders(), new Map());
 });
