@@ -14,7 +14,7 @@ const PASSWORD_BYTES = 24;
 /** The broker users of head office. A second login as the same user ends the first, so commands that run for long have their own. */
 export const OFFICE_USERS = ["operator", "rollout", "collector"] as const;
 export type OfficeUser = (typeof OFFICE_USERS)[number];
-/** On the fleet's own server, each running `trivet app` command takes one of these users. They have the password of `rollout`. */
+/** On the fleet's own server, each running `trivet app` command takes one of these users, which `mosquitto.acl` lists. They have the password of `rollout`. */
 export const APP_USERS = Array.from({ length: 8 }, (_, nth) => `rollout-${nth + 1}`);
 
 export function secretPath(name: string): string {

@@ -56,7 +56,6 @@ export async function writeServer(
     WEB_PORT,
     BROKER_HOST: isLocal ? host : "",
     WEB_LISTENERS: webAddresses.map((address) => `listen ${address}:${WEB_PORT} ssl;`).join("\n    "),
-    APP_USERS: APP_USERS.map((user) => `user ${user}\ntopic readwrite trivet/1/fleet/#`).join("\n"),
   };
   const templates: Readonly<Record<string, string>> = JSON.parse(
     await readFile(new URL("./server.json", import.meta.url), "utf8"),
