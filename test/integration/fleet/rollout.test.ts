@@ -92,7 +92,7 @@ t.test("trivet rollout run", async (t) => {
     await prepare(...PILOT);
     t.match(await run(...ROLLOUT, "--soak", "0s"), {
       code: 1,
-      stderr: /1 excluded.*applies to no site in the step "pilots 0001"/s,
+      stderr: /1 excluded.*No site in the step "pilots 0001" can show/s,
     });
     t.equal(documents.length, 1);
   });
@@ -398,7 +398,7 @@ t.test("trivet rollout run", async (t) => {
     await rm(join(fleet.cwd, "published"), { recursive: true });
     t.match(await fleet.run(...ROLLOUT, "--soak", "0s"), {
       code: 0,
-      stderr: /no longer has the fleet document/,
+      stderr: /no longer has the document/,
     });
     t.strictSame(versionsOf(fleet.documents), [first, first, last]);
   });
