@@ -9,6 +9,7 @@ import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const [BAD_PASSWORD, QUOTA_EXCEEDED] = [0x86, 0x97];
 
@@ -39,7 +40,12 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
       client.socket.destroy();
       return Object(answer).reasonCode;
     };
-    t.equal(await logIn("127.6.1.1", "correct horse"), 0);
+    // The cluster is only a second old, and its node may still be loading the tokens.
+    await until(
+      "the token works",
+      DEADLINE_MS,
+      async () => (await logIn("127.6.1.1", "correct horse")) === 0 || null,
+    );
     const [answers, startMs] = [[], performance.now()] as [number[], number];
     for (let round = 0; round < 5; round++)
       answers.push(
