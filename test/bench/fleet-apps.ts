@@ -1,4 +1,4 @@
-import { writeFile } from "node:fs/promises";
+import { readFile, writeFile } from "node:fs/promises";
 import { setTimeout as delay } from "node:timers/promises";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
@@ -13,6 +13,7 @@ import { testScope } from "../harness/test-scope.ts";
 import { until } from "../harness/until.ts";
 
 const APPS = ["a", "b", "c", "d", "e"];
+const OTHER_FILES = 200;
 const WAIT_MS = 1_800_000;
 
 /** Runs five `trivet app deploy` at once against the fleet's own server. Each site has a real uplink, and reports every release as ready. */
@@ -20,6 +21,12 @@ export async function rollOutApps(
   sites: readonly string[],
   say: (what: string, figure: string) => void,
 ): Promise<void> {
+  // The proxy has two sockets for each site.
+  const [, filesMax] = /^Max open files +\S+ +(\d+)/m.exec(await readFile("/proc/self/limits", "utf8")) ?? [];
+  if (2 * sites.length + OTHER_FILES > Number(filesMax))
+    throw new Error(
+      `A process may open only ${filesMax} files. Raise that limit, or lower TRIVET_FLEET_SITES.`,
+    );
   const cleanups: (() => unknown)[] = [];
   try {
     const t = { teardown: (each: () => unknown) => void cleanups.unshift(each) };
