@@ -3,7 +3,13 @@ import { existsSync, readdirSync, statSync } from "node:fs";
 import { basename, join, resolve } from "node:path";
 import { isDeepStrictEqual, promisify } from "node:util";
 import { boolYaml11Tag, CORE_SCHEMA, intYaml11Tag, loadAll, mergeTag } from "js-yaml";
-import { type FlagSpec, type ParsedArguments, refuseFlags, UsageError } from "../../cli/command.ts";
+import {
+  type FlagSpec,
+  type ParsedArguments,
+  printNote,
+  refuseFlags,
+  UsageError,
+} from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { findUnknownFields, parse } from "../../core/config/schema.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
@@ -108,10 +114,19 @@ async function renderChart(path: string, app: string, namespace: string, args: P
   );
 }
 
-/** Resolves with the hooks that the chart renders only if `.Release.IsUpgrade`. Some charts refuse to render that without a cluster. */
+/**
+ * Resolves with the hooks that the chart renders only if `.Release.IsUpgrade`. A failure is only a warning, because some charts, such as
+ * Bitnami's, refuse on purpose to render an upgrade when they cannot look up their password in a cluster.
+ */
 async function findUpgradeHooks(path: string, words: readonly string[], known: readonly Manifest[]) {
-  const upgrade = toObjects(path, await runTool("helm", ...words, "--is-upgrade").catch(() => ""));
-  return upgrade.filter(
+  const text = await runTool("helm", ...words, "--is-upgrade").catch((error: unknown) => {
+    printNote([
+      "Warning: The chart cannot be rendered as an upgrade. If it has a hook only for upgrades, such as a migration, the release lacks that hook.",
+      ...messageOf(error).split("\n"),
+    ]);
+    return "";
+  });
+  return toObjects(path, text).filter(
     (hook) =>
       eventsOf(hook).some((event) => event.endsWith("-upgrade")) &&
       !known.some(({ kind, metadata }) => kind === hook.kind && metadata.name === hook.metadata.name),

@@ -77,6 +77,31 @@ t.test("apps at the desk", async (t) => {
     t.match(await team.run("app history till --json"), /^\[\]/);
   });
 
+  await t.test("a migration is not silently left out if the chart fails to render an upgrade", async (t) => {
+    await team.write({
+      "guarded/Chart.yaml": "{ apiVersion: v2, name: till, version: 1.0.0 }",
+      "guarded/templates/map.yaml": MAP,
+      "guarded/templates/migrate.yaml": [
+        "{{- if .Release.IsUpgrade }}",
+        '# {{ required "an upgrade needs the password" .Values.password }}',
+        "apiVersion: batch/v1",
+        "kind: Job",
+        "metadata: { name: migrate, annotations: { helm.sh/hook: pre-upgrade } }",
+        "{{- end }}",
+      ].join("\n"),
+    });
+    const without = await team.try("app deploy guarded --dry-run");
+    t.match(without, {
+      code: 0,
+      stdout: /added ConfigMap till/,
+      stderr: /^Warning: The chart cannot be rendered as an upgrade.*an upgrade needs the password/ms,
+    });
+    t.notMatch(without.stdout, /migrate/);
+    const complete = await team.try("app deploy guarded --dry-run --set password=x");
+    t.match(complete, { code: 0, stdout: /added Job migrate/ });
+    t.notMatch(complete.stderr, /Warning/);
+  });
+
   await t.test("a kustomization with a list is shipped, and its Secret is not in the registry", async (t) => {
     await team.write({
       "till/kustomization.yaml":
