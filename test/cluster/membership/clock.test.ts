@@ -74,10 +74,7 @@ t.test("wrong clocks", async (t) => {
     });
     t.ok(isNear(await offBy(), 0));
     await setClock(leader.name, 0);
-    // A write of the agent's own may have come between the jump and the other nodes' responses, and status reports that for an hour.
-    await leader.untilStatus("its clock is right again", (status) =>
-      ownProblems(status).every((text) => text.startsWith("Recently written timestamps")),
-    );
+    await leader.untilStatus("it reports no problems", (status) => ownProblems(status).length === 0);
   });
 
   await t.test("the cluster's time recovers after all clocks were wrong, and sessions survive", async (t) => {

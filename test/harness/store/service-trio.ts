@@ -50,6 +50,8 @@ export class ServiceTrio {
   onAnswerLost = (): void | Promise<void> => undefined;
   /** How far the wall clocks of all nodes are ahead. */
   wallAheadMs = 0;
+  /** See `ReplicaOptions.isTimeInDoubt`. */
+  isTimeInDoubt = false;
 
   /** If `faultyWorker` is given, all stores use it and are allowed to fail. */
   static async start(t: Test, { faultyWorker }: { readonly faultyWorker?: URL } = {}): Promise<ServiceTrio> {
@@ -72,6 +74,7 @@ export class ServiceTrio {
       const replica = new Replica({
         scope: replicaScope,
         entryRefusal: () => null,
+        isTimeInDoubt: () => trio.isTimeInDoubt,
         replicaNodes: () => [],
         disk: { poll: async () => null, watermarkBytes: 0 },
         clusterId: "one",

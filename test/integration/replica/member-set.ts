@@ -96,6 +96,7 @@ export class MemberSet {
       timing: this.timing,
       logRetainBytes: RETAIN_BYTES,
       entryRefusal: () => null,
+      isTimeInDoubt: () => false,
       replicaNodes: () => [],
       disk: { poll: async () => null, watermarkBytes: 0 },
       isFounder: voters !== null,

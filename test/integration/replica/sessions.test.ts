@@ -138,6 +138,26 @@ t.test("a clock jump expires no session, and the log's time recovers with the cl
   t.strictSame(valuesOf(await runQuery(sql, [statement("SELECT count(*) FROM dated")], READ)), [[5]]);
 });
 
+t.test("a write waits while the time is in doubt, and gets the time that is then settled on", async (t) => {
+  const leader = trio.nodes.find(({ replica }) => replica.leadership.isLeader);
+  if (leader === undefined) throw new Error("no leader");
+  const write = (timeoutMs: number): Promise<CommandResult> =>
+    leader.sql.execute([statement("INSERT INTO kept VALUES (unixepoch()) RETURNING id")], {
+      ...OPTIONS,
+      timeoutMs,
+    });
+  trio.isTimeInDoubt = true;
+  trio.wallAheadMs = -3_600_000;
+  const waiting = write(DEADLINE_MS);
+  await t.rejects(write(300), "a write with a short timeout fails");
+  t.equal(await count(11), 1, "reads do not wait");
+  trio.isTimeInDoubt = false;
+  trio.wallAheadMs = 0;
+  leader.replica.timeSettled();
+  const lateMs = systemClock.wallMs() - Number(valuesOf(await waiting)[0]?.[0]) * 1_000;
+  t.ok(Math.abs(lateMs) < 60_000, `the row is dated ${lateMs} ms ago`);
+});
+
 t.test("execute() never reports that nothing was done after a response was lost", async (t) => {
   const { sql } = trio.follower();
   const id = await sql.openSession(OPTIONS);

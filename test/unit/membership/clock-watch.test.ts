@@ -15,6 +15,8 @@ class Clocks {
   readonly aheadMs: number[];
   readonly watches: readonly ClockWatch[];
   readonly said: string[] = [];
+  /** The nodes whose doubt about the time has ended, once for each time. */
+  readonly settled: number[] = [];
   readonly synchronized = new Set<number>();
   readonly down = new Set<string>();
   /** How far the last write was ahead of the true time when the nodes started. */
@@ -38,6 +40,7 @@ class Clocks {
         lastWriteMs: () => TRUE_MS + this.writtenAheadMs,
         isLeader: () => nth === 0,
         isClockSynchronized: async () => this.synchronized.has(nth),
+        onDoubtEnded: () => this.settled.push(nth),
         scope: testScope(clock),
         clock,
         logger,
@@ -56,9 +59,13 @@ class Clocks {
     return Math.round(((this.watches[0]?.wallMs() ?? 0) - trueMs) / 60_000) + 0;
   }
 
-  async pass(ms: number): Promise<void> {
-    for (let passed = 0; passed < ms; passed += 1_000) {
-      this.#time.advance(1_000);
+  get isLeaderInDoubt(): boolean {
+    return this.watches[0]?.isInDoubt === true;
+  }
+
+  async pass(ms: number, stepMs = 1_000): Promise<void> {
+    for (let passed = 0; passed < ms; passed += stepMs) {
+      this.#time.advance(stepMs);
       for (let turn = 0; turn < 5; turn++) await new Promise((resolve) => setImmediate(resolve));
     }
   }
@@ -82,6 +89,66 @@ t.test("ClockWatch identifies a wrong clock once most other nodes agree on a dif
   await clocks.pass(10_000);
   t.strictSame(clocks.off, [0, 0, 0]);
   t.match(clocks.said, [/^2: Clock skew/, /^2: This node's clock is back in sync/]);
+});
+
+t.test("a write right after the leader's clock has jumped does not get the wrong time", async (t) => {
+  for (const jumpMs of [HOUR_MS, -HOUR_MS]) {
+    const clocks = new Clocks(0, 0, 0);
+    await clocks.pass(13_000);
+    // The responses arrive one by one, so for a while the leader knows just two clocks, which disagree.
+    const latenciesMs = [2, 6];
+    clocks.network.answerMs = () => latenciesMs.shift() ?? 1;
+    clocks.aheadMs[0] = jumpMs;
+    const seen = new Set<string>();
+    for (let ms = 0; ms < 10; ms++) {
+      seen.add(`${clocks.ahead} min ahead, ${clocks.watches[0]?.apartMs} ms apart`);
+      await clocks.pass(1, 1);
+    }
+    t.strictSame([...seen], ["0 min ahead, 0 ms apart"]);
+    t.strictSame(clocks.off, [jumpMs / 60_000, 0, 0]);
+  }
+});
+
+t.test("after a suspend, the time is in doubt until the others have confirmed the jump", async (t) => {
+  const clocks = new Clocks(0, 0, 0);
+  await clocks.pass(13_000);
+  t.equal(clocks.isLeaderInDoubt, false);
+  // An hour passes on every wall clock, but not on the monotonic clock.
+  clocks.aheadMs.fill(HOUR_MS);
+  t.equal(clocks.isLeaderInDoubt, true);
+  await clocks.pass(5, 1);
+  t.strictSame([clocks.settled, clocks.isLeaderInDoubt, clocks.ahead], [[0], false, 60]);
+});
+
+t.test("a silent node prolongs the doubt to two seconds, even if the clock keeps jumping", async (t) => {
+  const clocks = new Clocks(0, 0, 0);
+  await clocks.pass(13_000);
+  clocks.network.cut("0", "2");
+  for (const hours of [1, 2, 3, 4]) {
+    clocks.aheadMs[0] = hours * HOUR_MS;
+    t.strictSame([clocks.isLeaderInDoubt, clocks.ahead], [true, 0]);
+    await clocks.pass(500, 100);
+  }
+  t.strictSame([clocks.settled, clocks.isLeaderInDoubt], [[0], false]);
+});
+
+t.test("the doubt ends once a silent node is known to be down", async (t) => {
+  const clocks = new Clocks(0, 0, 0);
+  await clocks.pass(13_000);
+  clocks.network.cut("0", "2");
+  clocks.aheadMs[0] = HOUR_MS;
+  t.equal(clocks.isLeaderInDoubt, true);
+  await clocks.pass(5, 1);
+  clocks.down.add("2");
+  clocks.watches[0]?.nodesChanged();
+  t.strictSame([clocks.settled, clocks.isLeaderInDoubt], [[0], false]);
+});
+
+t.test("a single box follows its clock at once", async (t) => {
+  const clocks = new Clocks(0);
+  await clocks.pass(13_000);
+  clocks.aheadMs[0] = HOUR_MS;
+  t.strictSame([clocks.isLeaderInDoubt, clocks.ahead], [false, 60]);
 });
 
 t.test("ClockWatch retries soon if a response is lost", async (t) => {

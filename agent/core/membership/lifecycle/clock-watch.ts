@@ -1,4 +1,5 @@
 import type { Context } from "../../../platform/async/context.ts";
+import type { Timeout } from "../../../platform/async/scope.ts";
 import { EARLIEST_MS } from "../../../platform/clock.ts";
 import { struct, uint } from "../../../platform/encoding/codec.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
@@ -40,6 +41,8 @@ export interface ClockWatchOptions extends Omit<Context, "random"> {
   readonly isLeader: () => boolean;
   /** Resolves with true if the system's clock has been set from the network. Never rejects. */
   readonly isClockSynchronized: () => Promise<boolean>;
+  /** Called when `ClockWatch.isInDoubt` has become false. */
+  readonly onDoubtEnded: () => void;
 }
 
 interface KnownClock {
@@ -52,6 +55,7 @@ interface Poll {
   readonly atMs: number;
   /** Null until the peer has responded. */
   clock: KnownClock | null;
+  hasFailed?: true;
 }
 
 const NEVER_POLLED: Poll = { atMs: Number.NEGATIVE_INFINITY, clock: null };
@@ -66,11 +70,17 @@ interface Comparison {
 /**
  * Compares the wall clocks of the nodes, and derives the cluster's time from them. Only the most trusted clocks count (see `TRUST`), and
  * among them the majority. If all clocks are behind the last write, time goes on from that write.
+ *
+ * A jump of this node's wall clock against its monotonic clock has two explanations. Either the wall clock was set, perhaps wrongly, or the
+ * monotonic clock stood still in a suspended box or a frozen VM. The peers' times are recorded against the monotonic clock, so in the second
+ * case they are the wrong ones. Only the peers can tell which it was, and the time is in doubt until they have (see `isInDoubt`).
  */
 export class ClockWatch {
   readonly #options: ClockWatchOptions;
   readonly #others = new Map<string, Poll>();
   readonly #startedMs: number;
+  /** Is set while the time is in doubt. */
+  readonly #doubt: Timeout;
   #own: KnownClock;
   /** The last `Comparison.clusterMs`. */
   #clusterMs = Number.NEGATIVE_INFINITY;
@@ -81,11 +91,13 @@ export class ClockWatch {
     const { bus, scope, clock, others } = options;
     this.#options = options;
     this.#startedMs = clock.nowMs();
+    this.#doubt = scope.timeout();
     this.#own = { aheadMs: clock.wallMs() - clock.nowMs(), trust: TRUST.plausible };
     scope.defer(
       bus.handle(METHOD, async (from, body) => {
         if (others().includes(from))
           this.#others.set(from, { atMs: clock.nowMs(), clock: this.#decode(body) });
+        this.#maybeEndDoubt();
         return this.#encodeOwn();
       }),
     );
@@ -95,15 +107,27 @@ export class ClockWatch {
   /** Returns the cluster's time, in milliseconds since 1970. That is this node's own wall clock, unless another is more trusted. */
   wallMs(): number {
     const { clock } = this.#options;
+    // Read the clock first. A later reading could include a jump that the comparison has not seen.
+    const ownMs = clock.wallMs();
     const { clusterMs } = this.#compare();
-    return clusterMs === this.#own.aheadMs ? clock.wallMs() : Math.floor(clock.nowMs() + clusterMs);
+    return clusterMs === this.#own.aheadMs ? ownMs : Math.floor(clock.nowMs() + clusterMs);
+  }
+
+  /**
+   * True from a jump of this node's clock until the other nodes have responded, for at most `TIMEOUT_MS`. Meanwhile `wallMs` goes on from the
+   * time before the jump. That is late after a suspend, so writes should wait.
+   */
+  get isInDoubt(): boolean {
+    this.#followOwn();
+    return this.#doubt.isSet;
   }
 
   /** Returns how far this node's clock is ahead of the cluster's time, or behind if negative. Returns 0 if it agrees or that is unclear. */
   offMs(): number {
     const { clusterMs, apartMs } = this.#compare();
     const offMs = this.#own.aheadMs - clusterMs;
-    return apartMs !== 0 || Math.abs(offMs) < OFF_MS_MIN ? 0 : Math.round(offMs);
+    const isUnclear = apartMs !== 0 || this.#doubt.isSet;
+    return isUnclear || Math.abs(offMs) < OFF_MS_MIN ? 0 : Math.round(offMs);
   }
 
   /** See `Comparison`. */
@@ -114,10 +138,11 @@ export class ClockWatch {
   /** Call this when a node may have come up, so that its clock is known before the first write. */
   nodesChanged(): void {
     this.#pollOthers(POLL_MS);
+    this.#maybeEndDoubt();
   }
 
   #compare(): Comparison {
-    this.#followOwn();
+    if (this.isInDoubt) return { clusterMs: this.#clusterMs, apartMs: 0 };
     const { clock, lastWriteMs } = this.#options;
     const lastMs = lastWriteMs() - clock.nowMs();
     const trustOf = ({ trust, aheadMs }: KnownClock): number => {
@@ -172,9 +197,9 @@ export class ClockWatch {
     if (await isClockSynchronized()) this.#raiseTrust(TRUST.synchronized);
   }
 
-  /** Discards the peers' times when this node's clock jumps, because the same cause may have changed their clocks too. */
+  /** Discards the peers' times when this node's clock jumps, because their clocks may have been set too, or this node was suspended. */
   #followOwn(): void {
-    const { clock } = this.#options;
+    const { clock, onDoubtEnded } = this.#options;
     const aheadMs = clock.wallMs() - clock.nowMs();
     const hasJumped = Math.abs(aheadMs - this.#own.aheadMs) >= JUMP_MS_MIN;
     const { trust } = this.#own;
@@ -184,6 +209,18 @@ export class ClockWatch {
     this.#syncCheckedMs = trust === TRUST.synchronized ? Number.POSITIVE_INFINITY : Number.NEGATIVE_INFINITY;
     this.#others.clear();
     this.#pollOthers(0);
+    // Before the first comparison, there is no earlier time to go on from.
+    if (this.#others.size === 0 || !Number.isFinite(this.#clusterMs)) return;
+    // A further jump does not extend the doubt, or a clock that keeps jumping could stop all writes.
+    this.#doubt.setIfSooner(TIMEOUT_MS, onDoubtEnded);
+  }
+
+  /** Waits for every peer, because the last one to respond may break a tie, or have the only synchronized clock. */
+  #maybeEndDoubt(): void {
+    if (!this.#doubt.isSet) return;
+    if ([...this.#others.values()].some(({ clock, hasFailed }) => clock === null && !hasFailed)) return;
+    this.#doubt.cancel();
+    this.#options.onDoubtEnded();
   }
 
   #trustAfterJump(): number {
@@ -213,7 +250,9 @@ export class ClockWatch {
     } catch (error) {
       // Ignore a failed request, since the node may have gone down.
       if (!isTrivetError(error)) throw error;
+      poll.hasFailed = true;
     }
+    this.#maybeEndDoubt();
   }
 
   #encodeOwn(): Uint8Array {

@@ -53,7 +53,7 @@ export interface LocalData {
 }
 
 export interface MemberOptions
-  extends Omit<ReplicaOptions, "transport" | "disk" | "entryRefusal" | "replicaNodes"> {
+  extends Omit<ReplicaOptions, "transport" | "disk" | "entryRefusal" | "isTimeInDoubt" | "replicaNodes"> {
   readonly bus: MemberBus;
   readonly diskWatch: DiskWatch;
   readonly isClockSynchronized: ClockWatchOptions["isClockSynchronized"];
@@ -99,6 +99,7 @@ export class Member {
       clock: clusterClock,
       disk: diskWatch,
       entryRefusal,
+      isTimeInDoubt: () => this.#clocks.isInDoubt,
       replicaNodes,
       transport: bus,
     });
@@ -179,6 +180,7 @@ export class Member {
         ),
       lastWriteMs: () => (leadership.isElected ? logTime.lastMs(raft, store.lastTimeMs) : store.lastTimeMs),
       isLeader: () => leadership.isElected,
+      onDoubtEnded: () => this.replica.timeSettled(),
     });
   }
 

@@ -17,6 +17,7 @@ const BRAKES = {
   snapshot: "The Raft log is full until another node has received a snapshot",
   database: "The leader's database is still applying earlier writes",
   majority: "A quorum has not yet stored earlier writes",
+  clock: "The leader's clock has jumped, and the leader is asking the other nodes for the time",
 };
 export type Brake = keyof typeof BRAKES;
 

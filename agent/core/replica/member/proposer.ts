@@ -117,7 +117,8 @@ interface Entering {
  * Only the front of a batch enters the log, up to the first write that is refused. The sender learns this from the result, and sends the
  * rest again (see `WriteBatcher`).
  *
- * Writes also wait while the log is full, so the log exceeds its size limit by at most one dry run's. Barriers are delayed only by dry runs.
+ * Writes also wait while the log is full, so the log exceeds its size limit by at most one dry run's, and while the time is in doubt.
+ * Barriers are delayed only by dry runs.
  */
 export class Proposer {
   readonly #options: ProposerOptions;

@@ -33,6 +33,8 @@ export interface ReplicaOptions
   readonly recovered: StartupLog;
   /** Returns an external reason why the log must not accept entries now, or null. */
   readonly entryRefusal: () => string | null;
+  /** Writes wait while this returns true, since they might get a wrong timestamp. Call `Replica.timeSettled` when that ends. */
+  readonly isTimeInDoubt: () => boolean;
   readonly store: Store;
   /** The disk that holds the log and the databases. */
   readonly disk: SnapshotManagerOptions["disk"];
@@ -234,6 +236,11 @@ export class Replica {
     this.#applier.watched = watched;
   }
 
+  /** Releases the writes that have waited because of `isTimeInDoubt`. */
+  timeSettled(): void {
+    this.#waiters.changed();
+  }
+
   /** Stops applying entries and cancels any snapshot download, until `resumeStoring`. Reads still work. */
   pauseStoring(): void {
     void this.#applier.hold("disk");
@@ -293,6 +300,7 @@ export class Replica {
   }
 
   #backpressure(): Brake | null {
+    if (this.#options.isTimeInDoubt()) return "clock";
     const boundBytes = logBoundBytes(this.#options.logRetainBytes);
     // Limit uncommitted entries to half of `boundBytes`. Committing them may require a member that must first receive a snapshot, so the
     // log needs spare room for the entries that follow that snapshot.
