@@ -109,6 +109,17 @@ t.test("a write right after the leader's clock has jumped does not get the wrong
   }
 });
 
+t.test("a leader whose clock jumps in the cluster's first seconds is outvoted too", async (t) => {
+  const clocks = new Clocks(0, 0, 0);
+  await clocks.pass(10, 1);
+  t.equal(clocks.ahead, 0);
+  await clocks.pass(10, 1);
+  clocks.aheadMs[0] = HOUR_MS;
+  t.equal(clocks.ahead, 0);
+  await clocks.pass(13_000, 100);
+  t.strictSame([clocks.ahead, clocks.off], [0, [60, 0, 0]]);
+});
+
 t.test("after a suspend, the time is in doubt until the others have confirmed the jump", async (t) => {
   const clocks = new Clocks(0, 0, 0);
   await clocks.pass(13_000);
@@ -117,7 +128,7 @@ t.test("after a suspend, the time is in doubt until the others have confirmed th
   clocks.aheadMs.fill(HOUR_MS);
   t.equal(clocks.isLeaderInDoubt, true);
   await clocks.pass(5, 1);
-  t.strictSame([clocks.settled, clocks.isLeaderInDoubt, clocks.ahead], [[0], false, 60]);
+  t.strictSame([clocks.settled, clocks.isLeaderInDoubt, clocks.ahead], [[0, 1, 2], false, 60]);
 });
 
 t.test("a silent node prolongs the doubt to two seconds, even if the clock keeps jumping", async (t) => {

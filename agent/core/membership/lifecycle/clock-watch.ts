@@ -97,7 +97,7 @@ export class ClockWatch {
       bus.handle(METHOD, async (from, body) => {
         if (others().includes(from))
           this.#others.set(from, { atMs: clock.nowMs(), clock: this.#decode(body) });
-        this.#maybeEndDoubt();
+        this.#heard();
         return this.#encodeOwn();
       }),
     );
@@ -215,6 +215,12 @@ export class ClockWatch {
     this.#doubt.setIfSooner(TIMEOUT_MS, onDoubtEnded);
   }
 
+  /** Compares at once, since that may confirm this node's clock. Until it is confirmed, it cannot outvote a leader whose clock jumps. */
+  #heard(): void {
+    this.#maybeEndDoubt();
+    this.#compare();
+  }
+
   /** Waits for every peer, because the last one to respond may break a tie, or have the only synchronized clock. */
   #maybeEndDoubt(): void {
     if (!this.#doubt.isSet) return;
@@ -247,12 +253,13 @@ export class ClockWatch {
     const options = { timeoutMs: TIMEOUT_MS, signal: scope.signal };
     try {
       poll.clock = this.#decode(await bus.request(nodeId, METHOD, this.#encodeOwn(), options));
+      this.#heard();
     } catch (error) {
       // Ignore a failed request, since the node may have gone down.
       if (!isTrivetError(error)) throw error;
       poll.hasFailed = true;
+      this.#maybeEndDoubt();
     }
-    this.#maybeEndDoubt();
   }
 
   #encodeOwn(): Uint8Array {
