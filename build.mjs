@@ -13,7 +13,7 @@ const OUT_DIR = "dist";
 /** What every agent loads. Both budgets guard against accidents, such as a large import. They are not goals. */
 const LOADED_BYTES_MAX = 1_350_000;
 /** All of it but the source maps, packed. */
-const PACKED_BYTES_MAX = 1_650_000;
+const PACKED_BYTES_MAX = 1_750_000;
 const ADDONS_DIR = "configs/addons";
 const SERVER_DIR = "configs/server";
 const PAGE_DIR = "agent/dashboard";

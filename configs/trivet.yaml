@@ -165,6 +165,11 @@
 # registry, ingress (at most 32 values), or the only value must be "none". (TRIVET_ADDONS)
 #addons:
 
+# Prometheus remote write URL, to which each box with Kubernetes sends a few metrics. It may have a
+# login. On the fleet's server, the site uses its own. The value must be an http:// or https:// URL,
+# or "off". (TRIVET_METRICS_TO)
+#metrics-to:
+
 # DNS server that resolves outside names for pods. If not set, the box's own servers are used. Each
 # value must be an IP address (at most 32 values), or the only value must be "none".
 # (TRIVET_DNS_FORWARDER)

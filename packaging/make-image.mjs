@@ -30,12 +30,14 @@ import {
   checkArchitectures,
   fail,
   fillIn,
+  IS_WATCHED,
   makeDirectory,
   PROJECT,
   printSize,
   run,
   SBOM,
   scratchDirectory,
+  showStep,
   trivet,
   VERSION,
 } from "./package.mjs";
@@ -88,6 +90,8 @@ const PACKAGES = [
     "modemmanager",
     "usb-modeswitch",
   ],
+  // For the setting `metrics-to`.
+  ...["victoria-metrics", "ca-certificates"],
 ];
 /**
  * By architecture: the root partition's type in the discoverable partitions specification, UEFI's name for the architecture, more packages,
@@ -107,7 +111,13 @@ const PLATFORMS = {
     loaders: ["grub-efi-arm64-unsigned", "grub-common", "raspi-firmware", "u-boot-rpi"],
   },
 };
-const LEFT_OUT = ["man", "locale", "info", "doc"].map((name) => `path-exclude=/usr/share/${name}/*`);
+/** Of VictoriaMetrics' programs, which take 150 MB, a box needs only vmagent. */
+const LEFT_OUT = [
+  ...["man", "locale", "info", "doc"].map((name) => `/usr/share/${name}/*`),
+  ...["victoria-metrics", "vmalert*", "vmauth", "vmbackup", "vmctl", "vmrestore"].map(
+    (name) => `/usr/bin/${name}`,
+  ),
+].map((path) => `path-exclude=${path}`);
 const PI_CONFIG = "arm_64bit=1\nenable_uart=1\nupstream_kernel=1\nkernel=u-boot.bin\n";
 const GRUB_ENVIRONMENT_BYTES = 1024;
 
@@ -139,18 +149,23 @@ const releaseKey = readKey(flags["release-key"]);
 checkRelease(flags.release, releaseKey);
 for (const arch of checkArchitectures(flags.arch)) {
   const packages = [...findPackages(arch), ...flags.package];
+  showStep(`${arch}, 1 of 5: downloading and installing Debian`);
   const base = installDebian(arch, packages);
   const directory = scratchDirectory();
   const root = join(directory, "root");
   run("cp", "--archive", "--reflink=auto", join(base, "root"), root);
+  showStep(`${arch}, 2 of 5: installing Trivet`);
   installTrivet(directory, root, packages);
   forgetThisMachine(root);
   const kernel = nameSystem(root);
   addLoaders(arch, join(base, "loaders/usr"), root, kernel);
 
   const image = join(flags.release, `trivet-${VERSION}-${arch}.img`);
+  showStep(`${arch}, 3 of 5: writing the disk image`);
   writeImage(directory, PLATFORMS[arch].rootType, image);
-  if (!flags.fast) run("xz", "--force", "--threads=0", "-1", image);
+  showStep(`${arch}, 4 of 5: compressing it`);
+  if (!flags.fast) run("xz", "--force", "--threads=0", "-1", ...(IS_WATCHED ? ["--verbose"] : []), image);
+  showStep(`${arch}, 5 of 5: packing the system as an update`);
   const files = [
     flags.fast ? image : `${image}.xz`,
     writeArtifact(directory, arch, packages),
@@ -205,7 +220,13 @@ function installDebian(arch, packages) {
   run(
     // Whatever happens, its mounts end with it.
     "unshare",
-    ...["--mount", "mmdebstrap", "--quiet", "--variant=apt", `--architectures=${arch}`],
+    ...[
+      "--mount",
+      "mmdebstrap",
+      ...(IS_WATCHED ? [] : ["--quiet"]),
+      "--variant=apt",
+      `--architectures=${arch}`,
+    ],
     ...["--components=main,non-free-firmware", `--include=${included}`],
     ...[...LEFT_OUT, "path-include=/usr/share/doc/*/copyright", "path-include=/usr/share/doc/trivet*"].map(
       (option) => `--dpkgopt=${option}`,

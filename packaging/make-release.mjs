@@ -18,6 +18,7 @@ import {
   printSize,
   run,
   scratchDirectory,
+  showStep,
   trivet,
   VERSION,
 } from "./package.mjs";
@@ -67,6 +68,7 @@ trivet(
 );
 if (signing.length > 0) process.stdout.write(trivet("update", "publish", release, ...signing));
 
+showStep("Signing the release");
 signRelease(release, key, flags.url);
 
 // The previous release stays until the new one is complete.
@@ -81,5 +83,6 @@ for (const name of readdirSync(release).sort()) {
  * @param {...string} args
  */
 function make(script, ...args) {
+  showStep(`Running ${script}`);
   run(process.execPath, join(import.meta.dirname, script), ...args, "--to", release);
 }

@@ -87,6 +87,18 @@ export function fillIn(path, fields) {
   return readFileSync(path, "utf8").replace(/@([A-Z]+)@/g, (_, name) => `${fields[name]}`);
 }
 
+/** True if a person is watching. Other programs may then show their own progress. */
+export const IS_WATCHED = process.stderr.isTTY === true;
+
+/**
+ * Tells a person what the build does next, and how long it has been running.
+ * @param {string} what
+ */
+export function showStep(what) {
+  const elapsed = new Date(performance.now()).toISOString().slice(11, 19);
+  if (IS_WATCHED) process.stderr.write(`[${elapsed}] ${what}\n`);
+}
+
 /** @param {string} file */
 export function printSize(file) {
   process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);

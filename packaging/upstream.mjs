@@ -9,6 +9,7 @@ import {
   ARCHITECTURES,
   checkArchitectures,
   fail,
+  IS_WATCHED,
   makeDirectory,
   PROJECT,
   run,
@@ -54,7 +55,12 @@ export async function unpackUpstream(arch, { sources, cache }) {
       { url: archive, list, algorithm: checksum },
       makeDirectory(cache, version),
       lockFile,
-    );
+    ).catch((error) => {
+      const without = `npm run release -- --without ${basename(sources, ".json")}`;
+      return fail(
+        `${error.message}\nTo download from a mirror, change the URLs in ${sources}. To leave this package out, run: ${without}`,
+      );
+    });
     if (path.endsWith("gz")) run("tar", "--no-same-owner", "-xzf", path, "-C", unpacked);
     else {
       chmodSync(path, 0o755);
@@ -81,8 +87,8 @@ async function download({ url, list, algorithm }, directory, lockFile) {
     return hash.digest("hex") === wanted;
   };
   if (!existsSync(path) || !(await isIntact())) {
-    await writeFile(path, (await get(url)).body ?? "").catch((error) =>
-      fail(`Cannot download ${url}: ${error.message}`),
+    await writeFile(path, withProgress(basename(url), await get(url))).catch((error) =>
+      cannotDownload(url, error),
     );
     const origin = key in lock ? `in ${lockFile}` : "that upstream has published";
     if (!(await isIntact())) fail(`${url} does not match the checksum ${origin}, so no package was built.`);
@@ -105,8 +111,33 @@ function findChecksum(text, name) {
 async function get(url) {
   // The build blocks between two downloads, so it would not notice that the server has closed an idle connection.
   const options = { headers: { connection: "close" }, signal: AbortSignal.timeout(DOWNLOAD_MS) };
-  const response = await fetch(url, options).catch((error) =>
-    fail(`Cannot download ${url}: ${(error.cause ?? error).message}`),
-  );
-  return response.ok ? response : fail(`Cannot download ${url}: ${response.status}`);
+  const response = await fetch(url, options).catch((error) => cannotDownload(url, error));
+  return response.ok ? response : cannotDownload(url, new Error(`${response.status}`));
+}
+
+/**
+ * @param {string} url
+ * @param {Error} error
+ * @returns {never}
+ */
+function cannotDownload(url, error) {
+  throw new Error(`Cannot download ${url}: ${(error.cause instanceof Error ? error.cause : error).message}`);
+}
+
+/**
+ * Yields the body, and shows a person how much of it has arrived.
+ * @param {string} name
+ * @param {Response} response
+ */
+async function* withProgress(name, { headers, body }) {
+  const toMib = (/** @type {number} */ bytes) => Math.ceil(bytes / 2 ** 20);
+  const total = headers.has("content-length") ? ` of ${toMib(Number(headers.get("content-length")))}` : "";
+  let bytes = 0;
+  for await (const chunk of body ?? []) {
+    const before = toMib(bytes);
+    bytes += chunk.length;
+    if (IS_WATCHED && toMib(bytes) > before) process.stderr.write(`\r${name}: ${toMib(bytes)}${total} MiB`);
+    yield chunk;
+  }
+  if (IS_WATCHED) process.stderr.write("\n");
 }

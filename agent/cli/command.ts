@@ -29,6 +29,8 @@ export interface Command extends Omit<CommandGroup, "subcommands"> {
   run(args: ParsedArguments): Promise<number> | Promise<void>;
   /** Resolves with one site's rows of the table that the command prints for several sites. It must change nothing. */
   tabulate?(args: ParsedArguments): Promise<Table>;
+  /** Runs at several sites, for a command whose result is no table. It must change nothing. Resolves with the exit code. */
+  runAtAll?(args: ParsedArguments, sites: readonly RemoteSite[]): Promise<number>;
 }
 
 export interface Table {

@@ -1,11 +1,42 @@
 import { createReadStream } from "node:fs";
 import { pipeline, Transform } from "node:stream";
+import { printable } from "../platform/text/text.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import { type ApiResponse, isResponding, readResponse, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 
 const EVERY_MS = 250;
 const MIB = 2 ** 20;
+
+/** Replaces the current line of a terminal with as much of the text as fits. Prints nothing unless stderr is a terminal. */
+export function showStatus(text: string): void {
+  const { isTTY, columns } = process.stderr;
+  if (isTTY) process.stderr.write(`\r\u001b[K${printable(text).slice(0, (columns || 80) - 1)}`);
+}
+
+/** Shows what a command is doing, and for how long, until `work` has settled. `describe` is called again for each update. */
+export async function showWhile<T>(describe: () => string, work: Promise<T>): Promise<T> {
+  const startMs = performance.now();
+  const show = (): void => showStatus(`[${formatClock(performance.now() - startMs)}] ${describe()}`);
+  const timer = setInterval(show, EVERY_MS);
+  try {
+    return await work;
+  } finally {
+    clearInterval(timer);
+    showStatus("");
+  }
+}
+
+/** Formats a duration like a stopwatch: `4:05` or `1:04:05`. */
+export function formatClock(ms: number): string {
+  const seconds = Math.ceil(ms / 1_000);
+  const [hours, rest] = [Math.floor(seconds / 3_600), new Date(1_000 * seconds).toISOString().slice(14, 19)];
+  return hours > 0 ? `${hours}:${rest}` : rest.replace(/^0/, "");
+}
+
+export function formatMib(bytes: number): string {
+  return `${(bytes / MIB).toFixed(1)} MiB`;
+}
 
 /** Counts the bytes of a large transfer, and shows them on one line. Prints nothing unless stderr is a terminal. */
 export class Progress {
@@ -23,12 +54,12 @@ export class Progress {
     this.bytes += bytes;
     if (!this.#isShown || performance.now() - this.#shownMs < EVERY_MS) return;
     this.#shownMs = performance.now();
-    process.stderr.write(`\r${this.#what}: ${(this.bytes / MIB).toFixed(1)} MiB`);
+    showStatus(`${this.#what}: ${formatMib(this.bytes)}`);
   }
 
   /** Replaces the byte count with a status message. */
   show(what: string): void {
-    if (this.#isShown) process.stderr.write(`\r\u001b[K${what}`);
+    if (this.#isShown) showStatus(what);
   }
 
   /** Erases the line for good. A transfer that the agent has refused may still report progress afterwards. */

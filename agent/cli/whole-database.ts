@@ -14,7 +14,7 @@ import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.
 import { errorForFailover, firstApi, parseResponse, readResponse, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import { printData } from "./command.ts";
-import { Progress, uploadFile, withStallTimeout } from "./transfer.ts";
+import { Progress, showWhile, uploadFile, withStallTimeout } from "./transfer.ts";
 
 /** These HTTP statuses mean that an agent has no data or cannot serve it now, so the next agent is tried. */
 const UNAVAILABLE_STATUSES = [502, 503, 504];
@@ -59,7 +59,7 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
   const progress = new Progress("received", to !== "-" || !process.stdout.isTTY);
   return withStallTimeout(api, { progress }, async (meter, signal) => {
     try {
-      const incoming = await sendRequest(api, {
+      const response = sendRequest(api, {
         method: "GET",
         path,
         headers: {},
@@ -67,6 +67,7 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
         signal,
         responseBytesMax: Infinity,
       });
+      const incoming = await showWhile(() => "the agent is making the backup", response);
       if (incoming.statusCode !== 200)
         throw errorForFailover(await readResponse(api, incoming), UNAVAILABLE_STATUSES);
       // The callback can ignore errors, because an error destroys both streams and `saveAs` then throws it.

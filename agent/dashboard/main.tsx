@@ -2,6 +2,7 @@ import { render } from "preact";
 import { useEffect } from "preact/hooks";
 import { worstSeverity } from "../core/status/problems.ts";
 import { formatVersion } from "../services/fleet/document/format-version.ts";
+import { Apps } from "./apps.tsx";
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
@@ -48,6 +49,7 @@ function Dashboard(): preact.JSX.Element {
         </p>
       </header>
       <main>
+        {overview.fleet?.apps && <Apps site={overview.fleet.site} />}
         <ProblemList problems={overview.status.problems} />
         <Boxes overview={overview} />
         <Kubernetes report={overview.kubernetes} />

@@ -3,6 +3,11 @@ import { entryOf, needsAttention, type Problem, worstSeverity } from "../core/st
 /** The class that colours each severity. */
 export const TONES = { critical: "bad", warning: "fair", notice: "good", none: "good" } as const;
 
+/** Shows the parts of a text that are in backquotes as code. */
+export function WithCode({ text }: { readonly text: string }): preact.JSX.Element {
+  return <>{text.split("`").map((part, nth) => (nth % 2 === 1 ? <code key={part}>{part}</code> : part))}</>;
+}
+
 /** Lists the problems with their remedies. Hidden if there are none. */
 export function ProblemList({
   problems,
@@ -22,7 +27,7 @@ export function ProblemList({
           <li key={`${id} ${text}`}>
             <strong>{severity}</strong> {text}
             <small>
-              {remedy.split("`").map((part, nth) => (nth % 2 === 1 ? <code key={part}>{part}</code> : part))}
+              <WithCode text={remedy} />
             </small>
             <small class="soft">See {entryOf(id)}</small>
           </li>

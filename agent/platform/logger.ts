@@ -15,6 +15,13 @@ export interface Logger {
   log(level: LogLevel, message: string, fields?: LogFields): void;
 }
 
+/** A message with its fields. `atMs` is a Unix time. */
+export interface LoggedLine {
+  readonly atMs: number;
+  readonly level: LogLevel;
+  readonly text: string;
+}
+
 /**
  * Creates a logger that writes one line per message: the time (optional), the level, the message and `key=value` fields. With `journal`,
  * the level is written as a journald priority prefix (sd-daemon(3)).
@@ -27,7 +34,8 @@ export function createLineLogger(options: {
   readonly wallMs?: () => number;
   /** Maps node ids to names. Each id in a log line is replaced by the node's name, provided that the name is unique. */
   readonly nodeNames?: ReadonlyMap<string, string>;
-  readonly write: (line: string) => void;
+  /** `text` is the line without its time and level. */
+  readonly write: (line: string, level: LogLevel, text: string) => void;
 }): Logger {
   const { journal, wallMs, nodeNames = new Map(), write } = options;
   const toName = (id: string, nodeId: string): string => {
@@ -40,10 +48,10 @@ export function createLineLogger(options: {
     log(level, message, fields = {}) {
       if (LOG_LEVELS.indexOf(level) > LOG_LEVELS.indexOf(options.level())) return;
       const time = wallMs === undefined ? "" : `${new Date(wallMs()).toISOString()} `;
-      const prefix = journal ? JOURNAL_PRIORITY[level] : `${level.padEnd(5)} `;
+      const prefix = journal ? `<${JOURNAL_PRIORITY[level]}>` : `${level.padEnd(5)} `;
       const rest = Object.entries(fields).map(([key, value]) => ` ${key}=${formatValue(value)}`);
-      const text = `${message}${rest.join("")}`.replace(CONTROLS, " ");
-      write(`${time}${prefix}${text.replace(NODE_OR_MEMBER, toName)}`);
+      const text = `${message}${rest.join("")}`.replace(CONTROLS, " ").replace(NODE_OR_MEMBER, toName);
+      write(`${time}${prefix}${text}`, level, text);
     },
   };
 }
@@ -63,13 +71,18 @@ const CONTROLS = /\p{Cc}+/gu;
 /** Matches a node id or a member id. A member id is the node id plus a suffix that changes each time the node rejoins. */
 const NODE_OR_MEMBER = /\b([0-9a-f]{32})(?:\.[0-9a-f]{8})?\b/g;
 
-const JOURNAL_PRIORITY: Readonly<Record<LogLevel, string>> = {
-  audit: "<5>",
-  error: "<3>",
-  warn: "<4>",
-  info: "<6>",
-  debug: "<7>",
+const JOURNAL_PRIORITY: Readonly<Record<LogLevel, number>> = {
+  audit: 5,
+  error: 3,
+  warn: 4,
+  info: 6,
+  debug: 7,
 };
+
+/** Returns the level of a journal entry. systemd's own notices have the priority of audit lines, so those count as `info`. */
+export function levelOfPriority(priority: number): LogLevel {
+  return (["error", "warn", "info"] as const).find((level) => priority <= JOURNAL_PRIORITY[level]) ?? "debug";
+}
 
 function formatValue(value: unknown): string {
   if (value instanceof Error) return JSON.stringify(value.message);

@@ -20,17 +20,15 @@ export interface RunningAgent {
   readonly epoch: number;
 }
 
-interface MaintenanceOptions
-  extends Pick<AgentContext, "settings" | "logLines" | "manager" | "restart" | "scope"> {
+interface MaintenanceOptions extends Pick<AgentContext, "settings" | "manager" | "restart" | "scope"> {
   readonly nodeId: string;
   readonly data: { readonly epoch: number };
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
 }
 
-/** The routes behind `trivet logs`, `node show`, `doctor` and `node restart`: what a person would otherwise log in for. */
+/** The routes behind `trivet node show`, `doctor` and `node restart`: what a person would otherwise log in for. */
 export class Maintenance implements Service {
   readonly routes: readonly ServiceRoute[] = [
-    { path: "/logs", roles: { GET: "reader" }, handle: () => ({ lines: this.#options.logLines }) },
     { path: "/doctor", roles: { GET: "reader" }, handle: () => this.#processes.run(runDoctor) },
     {
       path: "/hardware",

@@ -19,6 +19,7 @@ import { sizeOnDisk } from "../platform/files/directory.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 import { ScheduledBackups } from "./backup/scheduled-backups.ts";
+import { addBoxMetrics } from "./box-metrics.ts";
 import { ClusterStream } from "./cluster-stream.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
 import { DEVICES } from "./devices/brokers.ts";
@@ -28,6 +29,7 @@ import type { Failover } from "./failover/failover.ts";
 import { FleetService } from "./fleet/site/fleet-service.ts";
 import { ETCD_SOCKET, findKubernetesMode } from "./kubernetes/installation.ts";
 import type { KubernetesBox } from "./kubernetes/node/kubernetes-box.ts";
+import { LogService } from "./logs/log-service.ts";
 import { Maintenance } from "./maintenance.ts";
 import { apiCertificate, deviceCertificates } from "./server-certificates.ts";
 import { UpdateService } from "./update/update-service.ts";
@@ -87,16 +89,17 @@ export async function startServices(core: Core): Promise<void> {
 
   const updates = await add("update", (context) => installUpdates(context, node, later));
   const fleet = await add("fleet", (context) => followFleet(context, node, updates, later));
-  api = await add("api", (context) => serveApi(context, node));
-  const { openNetwork: serveSql } = api;
+  const server = await add("api", (context) => serveApi(context, node));
+  api = server;
   await add("maintenance", (context) => serveMaintenance(context, node));
+  await add("logs", (context) => serveLogs(context, node, fleet));
   await add("etcd", (context) => serveEtcd(onClusterTime(context), node));
   const failover = await add("failover", (context) => runFailover(context, node, later));
   const broker = await add(DEVICES, (context) => serveDevices(onClusterTime(context), node, fleet));
   await add("sweeper", (context) => sweepSessions(onClusterTime(context), node, broker));
   // Kubernetes reserves the ports that the agent listens on by now, so every service with a listener belongs above this line.
   kubernetes = await add("kubernetes", (context) =>
-    runKubernetes(context, node, { serveSql, failover, updates }),
+    runKubernetes(context, node, { api: server, failover, updates, fleet }),
   );
   await add("kubernetes cleanup", (context) => retireKubernetes(context, node));
   backups.push(await add("backups", (context) => makeBackups(onClusterTime(context), node)));
@@ -111,7 +114,11 @@ export async function startServices(core: Core): Promise<void> {
     );
     void awaitingSetting.close();
   });
-  services.add("disk", { nodeProblems: (name) => findDiskFaults(name, core.box.scoreCard.measures) });
+  const { scoreCard } = core.box;
+  services.add("hardware", {
+    nodeProblems: (name) => findDiskFaults(name, scoreCard.measures),
+    metrics: (text) => addBoxMetrics(text, scoreCard.measures),
+  });
   services.add("time zone", new ClusterTimeZone({ objects, live, logger }));
 }
 
@@ -261,16 +268,30 @@ async function serveApi(context: Context, node: Node): Promise<ApiServer & Servi
 }
 
 function serveMaintenance({ scope }: Context, { nodeId, agent, own, network }: Node): Maintenance {
-  const { settings, logLines, manager, restart } = agent;
+  const { settings, manager, restart } = agent;
   return new Maintenance({
     scope,
     nodeId,
     settings,
-    logLines,
     manager,
     restart,
     data: own.data,
     bus: network.bus,
+  });
+}
+
+function serveLogs({ scope, clock }: Context, node: Node, fleet: FleetService): LogService {
+  const { nodeId, agent, network, cluster, kubernetesMode } = node;
+  return new LogService({
+    scope,
+    clock,
+    nodeId,
+    name: agent.settings.name,
+    logLines: agent.logLines,
+    bus: network.bus,
+    boxes: cluster.memberNames,
+    hasKubernetes: kubernetesMode === "on",
+    namespaceOf: (app) => fleet.apps?.namespaceOf(app) ?? null,
   });
 }
 
@@ -357,10 +378,11 @@ async function runKubernetes(
   context: Context,
   node: Node,
   {
-    serveSql,
+    api,
     failover,
     updates,
-  }: { serveSql: ApiServer["openNetwork"]; failover: Failover | null; updates: UpdateService },
+    fleet,
+  }: { api: ApiServer; failover: Failover | null; updates: UpdateService; fleet: FleetService },
 ): Promise<KubernetesBox | null> {
   if (node.kubernetesMode !== "on" || failover === null) return null;
   const { nodeId, clusterId, status } = node;
@@ -380,7 +402,9 @@ async function runKubernetes(
     objects: node.cluster.datastore.objects,
     failover,
     isCordoned: () => updates.isCordoned,
-    serveSql,
+    serveSql: api.openNetwork,
+    readMetrics: api.readMetrics,
+    enrolment: () => fleet.enrolment,
     announceName: (name) => discovery.announceName(name),
   });
 }
@@ -416,7 +440,7 @@ async function uploadBackups(context: Context, node: Node, fleet: FleetService):
   const { settings } = node.agent;
   const { database, objects } = node.cluster.datastore;
   const { BucketTarget } = await import("./backup/bucket-target.ts");
-  const proxy = () => fleet.proxy;
+  const proxy = () => fleet.enrolment?.proxy ?? null;
   const target = new BucketTarget({ ...context, settings, database, objects, scratch, status, proxy });
   return new ScheduledBackups({ ...context, settings, target });
 }

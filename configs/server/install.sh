@@ -1,10 +1,10 @@
 #!/bin/sh
-# Makes this machine the server of the fleet @FLEET@: installs Mosquitto, nginx, a registry and Node.js, and runs them with the files in this directory.
-# The directory must stay where it is. Run the script again after you have moved it or edited a file.
+# Makes this machine the server of the fleet @FLEET@: installs Mosquitto, nginx, a registry, VictoriaMetrics and Node.js, and runs them
+# with the files in this directory. The directory must stay where it is. Run the script again after you have moved it or edited a file.
 set -eu
 
 directory=$(dirname "$(realpath "$0")")
-services="trivet-broker.service trivet-registry.service trivet-web.service"
+services="trivet-broker.service trivet-registry.service trivet-metrics.service trivet-web.service"
 
 fail() {
     echo "$1" >&2
@@ -13,7 +13,7 @@ fail() {
 
 [ "$(id -u)" = 0 ] || fail "Run this script as root: sudo $0"
 [ -d /run/systemd/system ] && command -v apt-get >/dev/null ||
-    fail "This script needs Debian or Ubuntu with systemd. On other systems, see the first lines of mosquitto.conf, nginx.conf and registry.yml."
+    fail "This script needs Debian or Ubuntu with systemd. On other systems, see the first lines of mosquitto.conf, nginx.conf, registry.yml and metrics-labels.yml."
 case $directory in
 *[!A-Za-z0-9/._-]*) fail "Move $directory to a path that has only letters, digits, dots, dashes and underscores." ;;
 esac
@@ -23,7 +23,7 @@ installed=/etc/systemd/system/trivet-broker.service
     fail "This machine is the server of another fleet. To replace that one, delete $installed first."
 
 missing=
-for program in mosquitto nginx docker-registry; do
+for program in mosquitto nginx docker-registry victoria-metrics; do
     [ -x "/usr/sbin/$program" ] || [ -x "/usr/bin/$program" ] || missing="$missing $program"
 done
 node=

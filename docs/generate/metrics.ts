@@ -27,7 +27,8 @@ const TOPICS: readonly Topic[] = [
   { title: "Traffic between nodes", names: /^trivet_bus_/ },
   { title: "Storage and backups", names: /^trivet_(?:data|disk|etcd|backup)_/ },
   { title: "The stream and MQTT devices", names: /^trivet_(?:stream|mqtt)_/ },
-  { title: "Kubernetes", names: /^trivet_kubernetes_/ },
+  { title: "The box", names: /^trivet_box_/ },
+  { title: "Kubernetes and apps", names: /^(?:trivet_kubernetes|trivet_app|kube)_/ },
   { title: "Updates", names: /^trivet_(?:software|update)/ },
   { title: "The agent's process", names: /^(?:process|trivet_heap)_/ },
   {

@@ -291,7 +291,7 @@ own id as \`SITE\`:
 Use a wildcard only for \`APP\`, limit the number of messages that a site may retain, and limit packets to 256 KiB. Otherwise one site can fill
 the broker's memory. Also tie the client id to the user name, or one site can disconnect another.
 
-The collector also subscribes to the documents and to \`revoked\`, so that it can send them again. The operator needs all of the fleet's topics.
+The collector also subscribes to the documents and to \`revoked\`, so that it can send them again, and to \`apps\` and \`app/APP\` for its page. The operator needs all of the fleet's topics.
 [mosquitto.acl](../../configs/server/mosquitto.acl) has all these rules for Mosquitto, and [the fleet's server](../fleet-server.md) has those for other brokers.
 
 ## The report

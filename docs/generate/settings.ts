@@ -36,6 +36,7 @@ const TOPICS: readonly Topic[] = [
   { title: "The HTTP API", names: /^(?:http|socket|request-|query-|body-)/ },
   { title: "Storage and the stream", names: /^(?:log-retain|disk-|stream-)/ },
   { title: "Backups", names: /^backup-/ },
+  { title: "Metrics", names: /^metrics-/ },
   { title: "Kubernetes", names: /^(?:kubernetes-|dns-)/ },
   { title: "The etcd API", names: /^etcd/ },
   { title: "MQTT devices", names: /^device-/ },

@@ -61,6 +61,7 @@ nav:
           - Head office: head-office.md
           - Remote access: remote-access.md
           - Apps: apps.md
+          - Logs and metrics: monitoring.md
           - Updates: updates.md
           - Patches: patches.md
           - Firmware: firmware.md

@@ -1416,24 +1416,53 @@ paths:
       operationId: getLogs
       tags:
         - Maintenance
-      summary: Returns the last 500 lines of this agent's log.
-      description: 'Returns the last 500 lines of this agent''s log. Role: `reader`.'
+      summary: Searches this agent's log, or an app's logs on all boxes.
+      description: 'Searches this agent''s log, or an app''s logs on all boxes. [Logs](../monitoring.md#logs) is the guide. Role: `reader`.'
       x-role: reader
+      parameters:
+        - name: app
+          in: query
+          description: An app, or any namespace. Without it, the agent's own log is searched.
+          schema:
+            type: string
+        - name: since
+          in: query
+          description: A duration such as `12h`, or a time such as `2027-01-04T03:00Z`.
+          schema:
+            type: string
+        - name: until
+          in: query
+          description: Like `since`.
+          schema:
+            type: string
+        - name: grep
+          in: query
+          description: A regular expression. Case matters only if it has a capital letter.
+          schema:
+            type: string
+        - name: tail
+          in: query
+          description: The number of lines, from the end. The default is 1,000, and the maximum 10,000.
+          schema:
+            type: integer
+        - name: follow
+          in: query
+          description: Keeps sending new lines until the client disconnects.
+          schema:
+            type: boolean
       responses:
         '200':
           description: Success.
           content:
             application/json:
               schema:
-                type: object
-                properties:
-                  lines:
-                    description: The lines, oldest first.
-                    type: array
-                    items:
-                      type: string
-                required:
-                  - lines
+                $ref: '#/components/schemas/LogLines'
+            application/x-ndjson:
+              schema:
+                description: With `follow`, one of these on each line.
+                anyOf:
+                  - $ref: '#/components/schemas/LogLines'
+                  - $ref: '#/components/schemas/Error'
         default:
           $ref: '#/components/responses/Error'
   /doctor:
@@ -2226,6 +2255,129 @@ paths:
                   - recorded
         default:
           $ref: '#/components/responses/Error'
+  /apps:
+    get:
+      operationId: listApps
+      tags:
+        - Fleet
+      summary: Lists the site's apps.
+      description: 'Lists the site''s [apps](../apps.md). Role: `monitor`.'
+      x-role: monitor
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  apps:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        name:
+                          description: The app's name.
+                          type: string
+                        state:
+                          description: As in `trivet app status`.
+                          type: string
+                        wanted:
+                          description: The release that the site should run.
+                          type:
+                            - integer
+                            - 'null'
+                        running:
+                          description: The last release that has become ready.
+                          type:
+                            - integer
+                            - 'null'
+                        reason:
+                          description: Why the app is not ready.
+                          type:
+                            - string
+                            - 'null'
+                        pods:
+                          description: Null if this box cannot ask Kubernetes.
+                          type:
+                            - object
+                            - 'null'
+                          properties:
+                            ready:
+                              description: The pods that are ready.
+                              type: integer
+                            total:
+                              description: The pods that have not ended.
+                              type: integer
+                            restarts:
+                              description: The restarts of their containers.
+                              type: integer
+                          required:
+                            - ready
+                            - total
+                            - restarts
+                        lastFailure:
+                          description: It stays after the app has recovered.
+                          type:
+                            - object
+                            - 'null'
+                          properties:
+                            atMs:
+                              description: The Unix time in milliseconds at which the site noticed it.
+                              type: integer
+                            release:
+                              description: The release that has failed.
+                              type: integer
+                            reason:
+                              description: What has happened.
+                              type: string
+                          required:
+                            - atMs
+                            - release
+                            - reason
+                      required:
+                        - name
+                        - state
+                        - wanted
+                        - running
+                        - reason
+                        - pods
+                        - lastFailure
+                required:
+                  - apps
+        default:
+          $ref: '#/components/responses/Error'
+  /apps/evidence:
+    get:
+      operationId: getAppEvidence
+      tags:
+        - Fleet
+      summary: Returns the events and the log lines of an app's last failure.
+      description: 'Returns the events and the log lines of an app''s last failure. Role: `reader`.'
+      x-role: reader
+      parameters:
+        - name: app
+          in: query
+          description: The app's name.
+          schema:
+            type: string
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  evidence:
+                    description: Null if there are none.
+                    type:
+                      - string
+                      - 'null'
+                required:
+                  - evidence
+        default:
+          $ref: '#/components/responses/Error'
   /fleet:
     get:
       operationId: getFleetStatus
@@ -2864,6 +3016,7 @@ components:
         - kubernetes-is-not-healthy
         - the-recovery-key-is-not-exported
         - an-add-on-is-disabled
+        - metrics-are-not-sent
         - kubernetes-versions-differ
         - a-box-ignores-its-address-range
         - failover-does-not-work
@@ -3436,6 +3589,11 @@ components:
           type: object
           additionalProperties:
             type: integer
+        failing:
+          description: 'By app: the running release while it is unhealthy, or a later one that has failed at the site.'
+          type: object
+          additionalProperties:
+            type: integer
         architectures:
           description: The architectures of the reachable boxes, such as `arm64`.
           type: array
@@ -3619,6 +3777,7 @@ components:
                     - kube-proxy
                     - coredns
                     - addons
+                    - vmagent
                     - kube-controller-manager
                     - kube-scheduler
               addons:
@@ -4069,6 +4228,55 @@ components:
         - update
         - fleet
         - stream
+    LogLines:
+      description: The lines that a search has found.
+      type: object
+      properties:
+        lines:
+          description: Oldest first.
+          type: array
+          items:
+            type: object
+            properties:
+              atMs:
+                description: The Unix time in milliseconds.
+                type: integer
+              box:
+                description: The box's name, or `-` for an event.
+                type: string
+              source:
+                description: '`POD/CONTAINER`, `event/KIND/NAME`, or the level of an agent''s line.'
+                type: string
+              text:
+                description: The line, cut to 4,000 characters.
+                type: string
+            required:
+              - atMs
+              - box
+              - source
+              - text
+        isCut:
+          description: True if earlier lines match too.
+          type: boolean
+        missing:
+          description: The boxes that have not answered.
+          type: array
+          items:
+            type: object
+            properties:
+              box:
+                description: Its name.
+                type: string
+              reason:
+                description: Why.
+                type: string
+            required:
+              - box
+              - reason
+      required:
+        - lines
+        - isCut
+        - missing
     Agent:
       description: A running agent.
       type: object

@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import { chromium } from "playwright-core";
 import { createProblem } from "../../agent/core/status/problems.ts";
+import { groupsOf } from "../../agent/head-office/fleet/rollout/rollout.ts";
 import { publicKeyOf } from "../../agent/platform/crypto/identity-key.ts";
 import { signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
 import { sealBatch } from "../../agent/services/fleet/private-message.ts";
@@ -59,7 +60,11 @@ const client = await connectAsync(mosquitto.url);
 const document = {
   fleet: "shop",
   version: 42,
-  rollout: { file: "till-2.4.0.rollout", ownRules: [1, 1] as const },
+  rollout: {
+    file: "till-2.4.0.rollout",
+    ownRules: [1, 1] as const,
+    plan: { steps: groupsOf([], [10, 100]), current: 0 },
+  },
   rules: [{ for: { share: 10 }, set: {} }],
 };
 client.publish(

@@ -112,6 +112,7 @@ const fleet: Fleet = {
     fleet: "shop",
     hasServer: false,
     grantKey: "",
+    firstArtifactKey: "",
     grants: [],
     broker: "",
     authorities: certificate,

@@ -62,6 +62,11 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
   memory: { about: "memory, when idle and after load", script: "memory.js" },
   idle: { about: "CPU, wake-ups and traffic of three idle agents", script: "idle.js" },
   deploy: { about: "the bytes and the time that a release of an app takes at a site", script: "deploy.js" },
+  monitoring: {
+    about: "what kept logs cost the card, and what metrics cost the box and the uplink",
+    script: "monitoring.js",
+  },
+  drill: { about: "a fleet with three faults, which a newcomer must find from the desk", script: "drill.js" },
   fleet: { about: "10,000 sites and their broker", script: "fleet.js" },
   tunnel: { about: "the latency and the throughput of remote access", script: "tunnel.js" },
   encryption: { about: "the cost of encryption", script: "encryption.js" },

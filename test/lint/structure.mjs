@@ -144,7 +144,7 @@ const FOLDERS = {
     layers: [".", "node"],
     folders: [
       ...["core/discovery/served-networks.ts", "core/config"],
-      ...["core/tls", "core/security/keys", "services/failover"],
+      ...["core/tls", "core/security/keys", "services/failover", "services/logs/log-search.ts"],
       ...["core/membership", "core/status", "core/datastore", "core/replica", "core/bus", "platform"],
     ],
     packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs", "valibot"],
@@ -189,6 +189,10 @@ const FOLDERS = {
     ],
     packages: ["node:*", "modern-tar/fs", "valibot"],
   },
+  "services/logs": {
+    folders: ["services/kubernetes", "core/config", "core/status", "core/bus", "platform"],
+    packages: ["node:*", "valibot"],
+  },
   "services/backup": {
     folders: [
       "services/fleet/broker-stream.ts",
@@ -228,7 +232,7 @@ const FOLDERS = {
   privileged: {
     layers: ["installer", "kubernetes-host", "addons"],
     folders: ["*"],
-    packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs"],
+    packages: ["node:*", "js-yaml", "lru-cache", "modern-tar", "modern-tar/fs"],
   },
   cli: { layers: [".", "sql", "verify", "commands", "dev", "doctor"], folders: ["*"], packages: ["*"] },
   "head-office": {

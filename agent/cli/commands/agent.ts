@@ -1,12 +1,12 @@
 import { fstatSync } from "node:fs";
 import { LiveSettings } from "../../core/startup/live-settings.ts";
 import { systemClock } from "../../platform/clock.ts";
-import { createLineLogger } from "../../platform/logger.ts";
+import { createLineLogger, type LoggedLine } from "../../platform/logger.ts";
 import { findServiceManager } from "../../platform/process/service-manager.ts";
 import { agentSettings, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { type Command, EXIT_CODE } from "../command.ts";
 
-/** The limits on the log that is kept in memory. */
+/** The limits on the log that is kept in memory if there is no journal. */
 const [LOG_LINES_MAX, LOG_LINE_LENGTH_MAX] = [500, 1_000];
 
 /** `trivet agent` runs one node in the foreground until a signal stops it. */
@@ -34,16 +34,16 @@ export const agentCommand: Command = {
     const journal = isJournal();
     const isWatched = process.stderr.isTTY === true;
     const nodeNames = new Map<string, string>();
-    const logLines: string[] = [];
+    const logLines: LoggedLine[] | null = journal ? null : [];
     const logger = createLineLogger({
       nodeNames,
       level: () => settings.logLevel,
       journal,
       ...(journal || isWatched ? {} : { wallMs: systemClock.wallMs }),
-      write: (line) => {
+      write: (line, level, text) => {
         process.stderr.write(`${line}\n`);
-        const time = journal || isWatched ? `${new Date().toISOString()} ` : "";
-        if (logLines.push(`${time}${line}`.slice(0, LOG_LINE_LENGTH_MAX)) > LOG_LINES_MAX) logLines.shift();
+        const logged = { atMs: systemClock.wallMs(), level, text: text.slice(0, LOG_LINE_LENGTH_MAX) };
+        if (logLines !== null && logLines.push(logged) > LOG_LINES_MAX) logLines.shift();
       },
     });
     for (const { message: reason } of faults)

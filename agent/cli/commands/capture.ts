@@ -4,7 +4,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
-import { Progress } from "../transfer.ts";
+import { showStatus } from "../transfer.ts";
 
 const TIMEOUT_MS = 30_000;
 /** How long `--all` waits for head office to catch up, and how often it checks. */
@@ -47,11 +47,10 @@ export const captureCommand: Command = {
 };
 
 async function sendSnapshot(step: (begin: boolean) => Promise<JsonObject>): Promise<void> {
-  const progress = new Progress("");
   let sinceMs = performance.now();
   for (let response = await step(true); response["rows"] !== null; response = await step(false)) {
     const { rows, mustWait } = response;
-    progress.show(mustWait ? "waiting for head office" : `${rows} rows sent`);
+    showStatus(mustWait ? "waiting for head office" : `${rows} rows sent`);
     if (!mustWait) sinceMs = performance.now();
     else if (performance.now() - sinceMs < READER_WAIT_MS) await delay(POLL_MS);
     else
@@ -60,5 +59,5 @@ async function sendSnapshot(step: (begin: boolean) => Promise<JsonObject>): Prom
         "Stopped, because head office is too far behind. If the site sends this table, it continues by itself once head office has caught up.",
       );
   }
-  progress.show("");
+  showStatus("");
 }

@@ -29,7 +29,7 @@ export function missingForBoxes(): readonly string[] {
     ...(CNI_DIRECTORIES.some((path) => existsSync(path)) ? [] : ["containernetworking-plugins"]),
   ];
   const programs = [...PROGRAMS, "kubectl"].filter(
-    (name) => name !== "containerd" && name !== "addons" && findTool(name) === null,
+    (name) => !["containerd", "addons", "vmagent"].includes(name) && findTool(name) === null,
   );
   const conda = "kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 coredns";
   return [

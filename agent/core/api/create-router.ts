@@ -1,7 +1,7 @@
 import type { IncomingMessage } from "node:http";
 import { isSecretKind } from "../membership/own-kinds.ts";
 import { type AgentScore, type AgentStatus, checkReadiness } from "../status/agent-status.ts";
-import { Services } from "../status/service.ts";
+import { type ServiceRoute, Services } from "../status/service.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";
@@ -13,7 +13,7 @@ import type { RouteContext } from "./routes/route-context.ts";
 import { findLeader, listNodes, redirectToLeader, rqliteStatus } from "./routes/rqlite-discovery.ts";
 import * as sql from "./routes/sql-handler.ts";
 import { followStream } from "./routes/stream-handler.ts";
-import type { WatchHandler } from "./routes/watch-handler.ts";
+import { NDJSON_HEADERS, type WatchHandler } from "./routes/watch-handler.ts";
 
 const TEXT_HEADERS = { ...JSON_HEADERS, "content-type": "text/plain; charset=utf-8" } as const;
 
@@ -86,10 +86,8 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   router.route("/stream", read, async (request) => followStream(api, request, watches));
 
   addClusterRoutes(router, api);
-  services.forEachRoute(({ path, roles, bodyBytesMax, handle }) =>
-    router.route(path, roles, async ({ incoming }) =>
-      json(await handle(bodyBytesMax ? await readBody(incoming, bodyBytesMax) : new Uint8Array())),
-    ),
+  services.forEachRoute((route) =>
+    router.route(route.path, route.roles, (request) => serve(route, request, watches)),
   );
 
   const monitor = { GET: "monitor" } as const;
@@ -122,6 +120,22 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
       : response;
   });
   return router;
+}
+
+async function serve(route: ServiceRoute, request: ApiRequest, watches: WatchHandler): Promise<ApiResponse> {
+  const [{ bodyBytesMax, handle, follow }, { incoming, parameters }] = [route, request];
+  if (follow === undefined || !parameters.flag("follow"))
+    return json(
+      await handle(bodyBytesMax ? await readBody(incoming, bodyBytesMax) : new Uint8Array(), parameters),
+    );
+  return watches.serve(request, NDJSON_HEADERS, async (signal) => {
+    const values = await follow(parameters, signal);
+    const next = async (): Promise<Uint8Array | null> => {
+      const { done, value } = await values.next();
+      return done ? null : Buffer.from(`${JSON.stringify(value)}\n`);
+    };
+    return { next, isWithinLine: false };
+  });
 }
 
 function jsonFor({ parameters }: ApiRequest, value: object): ApiResponse {

@@ -86,7 +86,7 @@ export class Observer {
     held: Pick<RouteContext, "budget" | "unsent">,
   ): (incoming: IncomingMessage, outgoing: ServerResponse) => void {
     router.route("/metrics", { GET: "monitor" }, async () => {
-      return { status: 200, headers: METRICS_HEADERS, body: await this.#metrics(held) };
+      return { status: 200, headers: METRICS_HEADERS, body: await this.metrics(held) };
     });
     router.route("/overview", { GET: "monitor" }, async () =>
       jsonText(JSON.stringify(await this.#overview())),
@@ -121,7 +121,8 @@ export class Observer {
     };
   }
 
-  async #metrics({ budget, unsent }: Pick<RouteContext, "budget" | "unsent">): Promise<string> {
+  /** Resolves with the text of `/metrics`. */
+  async metrics({ budget, unsent }: Pick<RouteContext, "budget" | "unsent">): Promise<string> {
     const { fullStatus, score, journal, bus, disk, services, clock } = this.#sources;
     const [usage, found] = await Promise.all([readProcessUsage(), disk()]);
     return formatMetrics({

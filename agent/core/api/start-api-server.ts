@@ -34,6 +34,8 @@ export interface ApiServer {
   openNetwork(listen: ListenAddress, certificate: () => Promise<CertificatePair>): Promise<number>;
   /** Serves a connection whose `caller` a tunnel has authenticated. */
   acceptTunnel(socket: Socket, caller: Caller): void;
+  /** Resolves with the text of `/metrics`. */
+  readMetrics(): Promise<string>;
 }
 
 /** Each kind of listener may have this many connections, so that flooding one kind leaves the others usable. */
@@ -169,5 +171,6 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
     networkUrl: network && networkPort ? formatUrl("https", network.listen.host, networkPort) : null,
     openNetwork: (...args) => openNetwork(listeners, ...args),
     acceptTunnel: (...args) => acceptTunnel(server, ...args),
+    readMetrics: async () => options.observer?.metrics(api) ?? "",
   };
 }

@@ -327,6 +327,14 @@ export const SETTINGS = {
     defaultOf: (): readonly string[] | null => null,
     doc: "all Kubernetes add-ons to enable. If any box sets this, it replaces the defaults and the choices of `trivet addon`",
   },
+  metricsTo: {
+    name: "metrics-to",
+    isSecret: true,
+    remote: "live",
+    kind: optionalWebUrl,
+    defaultOf: (): string | null => null,
+    doc: "Prometheus remote write URL, to which each box with Kubernetes sends a few metrics. It may have a login. On the fleet's server, the site uses its own",
+  },
   dnsForwarders: {
     name: "dns-forwarder",
     remote: "live",

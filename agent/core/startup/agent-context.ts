@@ -1,5 +1,5 @@
 import type { Context } from "../../platform/async/context.ts";
-import type { Logger } from "../../platform/logger.ts";
+import type { LoggedLine, Logger } from "../../platform/logger.ts";
 import type { ServiceManager } from "../../platform/process/service-manager.ts";
 import type { Settings } from "../config/settings.ts";
 import type { JoinToken } from "../security/keys/join-tokens.ts";
@@ -19,8 +19,8 @@ export interface AgentOptions {
   /** Null if no service manager has started this process. */
   readonly manager: ServiceManager | null;
   readonly logger: Logger;
-  /** The newest lines of the log, for `trivet logs`. */
-  readonly logLines: readonly string[];
+  /** The newest lines of the log, for `trivet logs`. Null if the log goes to the journal. */
+  readonly logLines: readonly LoggedLine[] | null;
   /** Node names by node ID. The agent fills this map, and the logger uses it to replace IDs with names. */
   readonly nodeNames: Map<string, string>;
   readonly signal: AbortSignal;

@@ -260,6 +260,13 @@ export const PROBLEM_KINDS = {
     remedy: "Run `trivet addon enable NAME`.",
     deskRemedy: "Run `trivet --site SITE addon enable NAME`.",
   },
+  "metrics-are-not-sent": {
+    severity: "warning",
+    summary: "sends no metrics",
+    remedy: "Check the setting `metrics-to` and its receiver. See: journalctl -u trivet-kube@vmagent",
+    deskRemedy:
+      "Run `trivet --site SITE status --node NAME` for the reason. Check `metrics-to` and its receiver.",
+  },
   "kubernetes-versions-differ": {
     severity: "notice",
     remedy: "Install the same version of trivet-kubernetes on all boxes.",
@@ -346,7 +353,9 @@ export const PROBLEM_KINDS = {
   // Apps
   "an-app-is-failing": {
     severity: "warning",
-    remedy: "Run `trivet app status APP` at head office. It shows the events and the last log lines.",
+    remedy: "Read the app's logs with `trivet app logs APP --since 1h`.",
+    deskRemedy:
+      "Run `trivet app status APP SITE`, or read the logs with `trivet app logs APP --site SITE --since 1h`.",
   },
   "a-release-has-failed": {
     severity: "warning",

@@ -38,7 +38,16 @@ export function createProblem(
   text: string,
   remedy = kindOf(id).remedy,
 ): Problem {
-  return { id, severity: kindOf(id).severity, subject, text, remedy };
+  return { id, severity: kindOf(id).severity, subject, text, remedy: withApp(remedy, subject) };
+}
+
+/** Returns the app that a problem is about, or null. A site cannot slip a command into the name. */
+export function appOf({ subject }: Pick<Problem, "subject">): string | null {
+  return /^app ([a-z0-9][a-z0-9-]*)$/.exec(subject)?.[1] ?? null;
+}
+
+function withApp(remedy: string, subject: string): string {
+  return remedy.replace(/\bAPP\b/g, appOf({ subject }) ?? "APP");
 }
 
 /**
@@ -60,7 +69,7 @@ export function recognize(found: {
 /** Returns the problem with a remedy that works from the operator's desk. */
 export function atDesk(problem: Omit<Problem, "remedy">, site: string): Problem {
   const { remedy, deskRemedy = remedy } = kindOf(problem.id);
-  return { ...problem, remedy: deskRemedy.replaceAll("SITE", site) };
+  return { ...problem, remedy: withApp(deskRemedy.replaceAll("SITE", site), problem.subject) };
 }
 
 /** Sorts by severity, and otherwise keeps the order. Drops repeated problems, because several boxes may report the same one. */

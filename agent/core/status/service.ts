@@ -39,7 +39,15 @@ export interface ServiceRoute {
   /** The maximum size of the request body. If it is omitted, the body is not read and `handle` gets an empty one. */
   readonly bodyBytesMax?: number;
   /** Returns the JSON response. A thrown `TrivetError` becomes an error response. */
-  handle(body: Uint8Array): object | Promise<object>;
+  handle(body: Uint8Array, parameters: RouteParameters): object | Promise<object>;
+  /** Replaces `handle` if the request has the parameter `follow`. Each value becomes a line of JSON. `signal` aborts when the client leaves. */
+  follow?(parameters: RouteParameters, signal: AbortSignal): Promise<AsyncIterator<object>>;
+}
+
+/** A request's query string. See `QueryString`. */
+export interface RouteParameters {
+  text(name: string): string | undefined;
+  integer(name: string, min: number): number | undefined;
 }
 
 /** The running services. Each method calls the method of the same name on the services, in the order in which they were added. */

@@ -2,8 +2,10 @@ import { useEffect } from "preact/hooks";
 import { needsAttention } from "../../core/status/problems.ts";
 import type { Counts, FleetView, SiteLine } from "../../head-office/database/views.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
-import { formatCount, toneOf } from "./format.ts";
-import { usePolled } from "./use-polled.ts";
+import { usePolled } from "../use-polled.ts";
+import { COLLECTOR, formatCount, toneOf } from "./format.ts";
+import { Apps, Causes, Rollout } from "./questions.tsx";
+import { Shares } from "./shares.tsx";
 
 interface Search {
   readonly search: string;
@@ -11,7 +13,10 @@ interface Search {
 }
 
 export function FleetPage({ search, onSearch }: Search): preact.JSX.Element {
-  const { value: view, fault } = usePolled<FleetView>(`api/fleet?search=${encodeURIComponent(search)}`);
+  const { value: view, fault } = usePolled<FleetView>(
+    `api/fleet?search=${encodeURIComponent(search)}`,
+    COLLECTOR,
+  );
   const headline = view === null ? "Head office" : headlineOf(view);
   useEffect(() => {
     document.title = view === null ? headline : `${view.fleet}: ${headline}`;
@@ -26,6 +31,10 @@ export function FleetPage({ search, onSearch }: Search): preact.JSX.Element {
   const trouble = fault ?? view.fault;
   const tones = view.health.map(([word]) => toneOf(word));
   const tone = tones.includes("bad") ? "bad" : view.troubled > 0 ? "fair" : "good";
+  const listSites = (wanted: string): void => {
+    onSearch(wanted);
+    document.getElementById("sites")?.scrollIntoView();
+  };
   return (
     <div class={fault === null ? "" : "stale"}>
       <header class={trouble === null ? tone : ""}>
@@ -40,15 +49,19 @@ export function FleetPage({ search, onSearch }: Search): preact.JSX.Element {
         )}
       </header>
       <main>
+        <Causes view={view} onSearch={listSites} />
+        {[...view.apps, view].map(
+          ({ rollout }) => rollout && <Rollout key={rollout.title} rollout={rollout} />,
+        )}
+        <Apps apps={view.apps} />
         <section aria-labelledby="health">
           <h2 id="health">Health</h2>
-          <Shares counts={view.health} onSearch={onSearch} />
+          <Shares counts={view.health} onSearch={listSites} />
         </section>
         <section aria-labelledby="documents">
           <h2 id="documents">Documents</h2>
-          <Shares counts={view.states} onSearch={onSearch} />
+          <Shares counts={view.states} onSearch={listSites} />
         </section>
-        <Rollout rollout={view.rollout} />
         <Versions versions={view.versions} />
         <Sites view={view} search={search} onSearch={onSearch} />
       </main>
@@ -66,50 +79,6 @@ function headlineOf({ health, troubled }: FleetView): string {
 
 function sum(counts: Counts): number {
   return counts.reduce((total, [, sites]) => total + sites, 0);
-}
-
-/** A bar with a part for each count, and its legend. With `onSearch`, a click on the legend lists those sites. */
-function Shares({ counts, onSearch }: { counts: Counts; onSearch?: Search["onSearch"] }): preact.JSX.Element {
-  return (
-    <>
-      <div class="shares" aria-hidden="true">
-        {counts.map(([word, sites]) => (
-          <span key={word} class={toneOf(word)} style={{ flexGrow: sites }} />
-        ))}
-      </div>
-      <ul class="legend">
-        {counts.map(([word, sites]) => {
-          const text = `${formatCount(sites)} ${word}`;
-          return (
-            <li key={word}>
-              <span class={`mark ${toneOf(word)}`} />
-              {onSearch && toneOf(word) !== "good" ? (
-                <button type="button" class="link" onClick={() => onSearch(word)}>
-                  {text}
-                </button>
-              ) : (
-                text
-              )}
-            </li>
-          );
-        })}
-      </ul>
-    </>
-  );
-}
-
-function Rollout({ rollout }: Pick<FleetView, "rollout">): preact.JSX.Element | null {
-  if (rollout === null) return null;
-  const { file, step, states } = rollout;
-  return (
-    <section class="wide" aria-labelledby="rollout">
-      <h2 id="rollout">Running rollout</h2>
-      <p>
-        <strong>{file}</strong> has come to {step} ({formatCount(sum(states))} in all).
-      </p>
-      <Shares counts={states} />
-    </section>
-  );
 }
 
 function Versions({ versions }: Pick<FleetView, "versions">): preact.JSX.Element {

@@ -2,13 +2,13 @@ import { useEffect } from "preact/hooks";
 import type { SiteView } from "../../head-office/database/views.ts";
 import { formatVersion } from "../../services/fleet/document/format-version.ts";
 import { ProblemList } from "../problem-list.tsx";
-import { formatAge, formatCount, toneOf } from "./format.ts";
-import { usePolled } from "./use-polled.ts";
+import { usePolled } from "../use-polled.ts";
+import { COLLECTOR, formatAge, formatCount, formatSpan, toneOf } from "./format.ts";
 
 type Pairs = readonly (readonly [name: string, value: string, tone?: string])[];
 
 export function SitePage({ site }: { readonly site: string }): preact.JSX.Element {
-  const { value: view, fault } = usePolled<SiteView>(`api/site?site=${encodeURIComponent(site)}`);
+  const { value: view, fault } = usePolled<SiteView>(`api/site?site=${encodeURIComponent(site)}`, COLLECTOR);
   useEffect(() => {
     document.title = `Site ${site}`;
     window.scrollTo(0, 0);
@@ -26,7 +26,9 @@ export function SitePage({ site }: { readonly site: string }): preact.JSX.Elemen
       </header>
       {view !== null && (
         <main>
+          {view.report?.apps && <Facts title="Apps" pairs={appsOf(view)} isWide />}
           <ProblemList problems={view.problems} />
+          <History events={view.events} />
           <Facts title="Boxes" pairs={boxesOf(view)} />
           <Facts title="Software" pairs={softwareOf(view)} />
           <Facts title="Backlog" pairs={backlogOf(view)} />
@@ -38,11 +40,25 @@ export function SitePage({ site }: { readonly site: string }): preact.JSX.Elemen
               problem ? "bad" : "",
             ])}
           />
-          <History events={view.events} />
         </main>
       )}
     </div>
   );
+}
+
+function appsOf({ report }: SiteView): Pairs {
+  const [running, failing] = [
+    new Map(Object.entries(report?.apps ?? {})),
+    new Map(Object.entries(report?.failing ?? {})),
+  ];
+  return [...new Set([...running.keys(), ...failing.keys()])].sort().map((app) => {
+    const [release, failed] = [running.get(app), failing.get(app)];
+    const text = release === undefined ? "not installed" : `release ${release}`;
+    if (failed === undefined) return [app, text];
+    return failed === release
+      ? [app, `${text}, unhealthy`, "bad"]
+      : [app, `${text}; release ${failed} has failed here`, "fair"];
+  });
 }
 
 function boxesOf({ report, joinedMs }: SiteView): Pairs {
@@ -77,9 +93,15 @@ function backlogOf({ report, receivedMs, backlog }: SiteView): Pairs {
   ];
 }
 
-function Facts({ title, pairs }: { readonly title: string; readonly pairs: Pairs }): preact.JSX.Element {
+interface FactsProps {
+  readonly title: string;
+  readonly pairs: Pairs;
+  readonly isWide?: boolean;
+}
+
+function Facts({ title, pairs, isWide }: FactsProps): preact.JSX.Element {
   return (
-    <section aria-label={title}>
+    <section class={isWide ? "wide" : ""} aria-label={title}>
       <h2>{title}</h2>
       {pairs.length === 0 && <p class="soft">Nothing is known yet.</p>}
       <table class="facts">
@@ -107,11 +129,14 @@ function History({ events }: Pick<SiteView, "events">): preact.JSX.Element {
     <section class="wide" aria-label="History">
       <h2>History</h2>
       {events.length === 0 && <p class="soft">Nothing has happened yet.</p>}
-      <ol class="history">
-        {events.map(({ atMs, event }) => (
+      <ol class="history scrolls">
+        {events.map(({ atMs, event, endedMs }) => (
           <li key={`${atMs} ${event}`}>
             <time dateTime={new Date(atMs).toISOString()}>{format.format(atMs)}</time>
-            <span class="wraps">{event}</span>
+            <span class="wraps">
+              {event} {endedMs === null && <span class="bad">(ongoing)</span>}
+              {endedMs && <span class="soft">(for {formatSpan(endedMs - atMs)})</span>}
+            </span>
           </li>
         ))}
       </ol>

@@ -45,7 +45,7 @@ export async function prepareSteps(
   // A rollout can only change a published document.
   if (app.copy.newest === null)
     await app.publish(signAppDocument({ ...app.document, version: app.nextVersion }, key));
-  const { rollout: unfinished, ...stable } = app.document;
+  const { rollout: unfinished, plan: _, ...stable } = app.document;
   const isResumed = ({ for: each }: Group) => isDeepStrictEqual(unfinished, { for: each, target });
   const left = trials.slice(Math.max(0, trials.findIndex(isResumed)));
   const [first, before] = [app.nextVersion, { ...stable, latest: after.latest }];
@@ -53,11 +53,16 @@ export async function prepareSteps(
     const version = first + nth;
     return { ...group, version, document: signAppDocument({ ...document, version }, key).toString("base64") };
   };
+  const release = trials.length > 0 ? target.release?.number : undefined;
+  const planAt = (current: number | null) => release && { plan: { release, steps: trials, current } };
+  const { plan: _earlier, ...last } = after;
   const steps = [
-    ...left.map((group, nth) => sign(group, nth, { ...before, rollout: { for: group.for, target } })),
-    { ...sign(everyone, left.length, after), soakMs: 0 },
+    ...left.map((group, nth) =>
+      sign(group, nth, { ...before, rollout: { for: group.for, target }, ...planAt(trials.indexOf(group)) }),
+    ),
+    { ...sign(everyone, left.length, last), soakMs: 0 },
   ];
-  const undo = sign({ label: "all sites", for: [] }, steps.length, before);
+  const undo = sign({ label: "all sites", for: [] }, steps.length, { ...before, ...planAt(null) });
   return { fleet: stable.fleet, base: stable.version, software: {}, steps, undo };
 }
 

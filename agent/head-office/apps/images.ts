@@ -1,6 +1,7 @@
 import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { join, resolve } from "node:path";
 import { UsageError } from "../../cli/command.ts";
+import { showWhile } from "../../cli/transfer.ts";
 import { isJsonObject } from "../../platform/encoding/codec.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { hasPlaceholder } from "../../services/apps/format/placeholders.ts";
@@ -49,7 +50,10 @@ export async function pinImages(
   const archived = (await Promise.all(archives.map(listArchive))).flat();
   const images = new Map<string, ReleaseImage>();
   for (const reference of references)
-    images.set(reference, await copyImage(reference, archived, architectures));
+    images.set(
+      reference,
+      await showWhile(() => `copying the image ${reference}`, copyImage(reference, archived, architectures)),
+    );
   const used = [...references].map((reference) => normalize(reference).name);
   const stray = archives.find(
     (path) =>

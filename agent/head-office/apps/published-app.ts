@@ -109,6 +109,11 @@ export class PublishedApp {
     return this;
   }
 
+  /** Keeps `document` up to date until the connection ends. */
+  followDocument(): Promise<void> {
+    return this.session.broker.follow([this.copy.topic], (_topic, payload) => this.copy.update(payload));
+  }
+
   async publish(document: Buffer): Promise<void> {
     await this.session.broker.retain(this.copy, document);
     // A rollout must be able to undo a release while the registry is down.

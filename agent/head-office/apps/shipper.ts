@@ -104,7 +104,7 @@ function asTeam({
   const users = usersOf({ name: teamAccount(app, name), expiresMs });
   // Jobs on other machines do not see the locks, so each starts with another user.
   const first = randomInt(users.length);
-  const unknown = { updates: null, operators: [], grantKey: "", grants: [], sites: {} };
+  const unknown = { updates: null, operators: [], grantKey: "", firstArtifactKey: "", grants: [], sites: {} };
   return {
     fleet: { fleet, broker, authorities, registry, hasServer: password !== null, ...unknown },
     ...{ app, name, key: parseSigningKey(keys.key, "The team's key") },

@@ -1,13 +1,29 @@
-import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { setTimeout as delay } from "node:timers/promises";
+import {
+  EXIT_CODE,
+  type FlagSpec,
+  type ParsedArguments,
+  printLines,
+  printResult,
+  UsageError,
+} from "../../cli/command.ts";
 import { count } from "../../platform/text/count.ts";
-import { drawTable } from "../../platform/text/text-table.ts";
+import { drawTable, LiveScreen } from "../../platform/text/text-table.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { APP_STATES, readEvidence } from "../../services/apps/format/app-report.ts";
+import { reconnecting } from "../fleet/rollout/rollout-run.ts";
+import type { RolloutView } from "../fleet/rollout/rollout-view.ts";
+import { viewApp } from "./app-view.ts";
 import type { PublishedApp } from "./published-app.ts";
 import { withApp, withSession } from "./session.ts";
 
 /** A site's state, worst first. A site is `behind` until it has the published document. */
 const STATES = [...APP_STATES.slice(0, 2), "behind", "unknown", ...APP_STATES.slice(2)] as const;
-const [ROWS_MAX, HISTORY_MAX] = [20, 100];
+const [ROWS_MAX, CAUSES_MAX, HISTORY_MAX] = [20, 8, 100];
+const BAR_WIDTH = 30;
+const WATCH_MS = 2_000;
+
+export const WATCH_FLAG: FlagSpec = { name: "watch", doc: "keep the output up to date, until Ctrl-C" };
 
 /** Lists the apps. Resolves with exit code 3 if one is in trouble anywhere. */
 export async function list(args: ParsedArguments): Promise<number> {
@@ -41,30 +57,96 @@ export async function list(args: ParsedArguments): Promise<number> {
   return exitCodeOf(apps.flatMap(({ sites }) => sites));
 }
 
-/** Shows an app at its sites, worst first, with the events and log lines of the first. Resolves with exit code 3 if it is in trouble anywhere. */
+/** Shows an app across the fleet, or at one site. Resolves with exit code 3 if it is in trouble anywhere. */
 export function status(args: ParsedArguments): Promise<number> {
+  if (args.has(WATCH_FLAG.name)) return watch(args);
   return withApp(args, async (app) => {
-    const [, only] = args.operands;
-    const sites = (await rateSites(app)).filter(({ site }) => site === (only ?? site));
-    if (only !== undefined && sites.length === 0) throw new UsageError(`The fleet has no site ${only}`);
-    const rows = sites
-      .slice(0, ROWS_MAX)
-      .map(({ site, state, isOnline, wanted, running, reason }) => [
-        site,
-        isOnline ? state : `${state} (offline)`,
-        running === wanted ? `${running ?? "-"}` : `${running ?? "-"} -> ${wanted ?? "-"}`,
-        reason ?? "",
-      ]);
-    const worst = sites.find(({ evidence }) => evidence !== null);
-    printResult(args, { app: app.name, release: describeRelease(app), sites }, [
+    const result = await readStatus(app, args.operands[1]);
+    printResult(args, result, formatStatus(result));
+    return exitCodeOf(result.sites);
+  });
+}
+
+/** The sites report by themselves, so watching costs them nothing. */
+function watch(args: ParsedArguments): Promise<never> {
+  const [, only] = args.operands;
+  const screen = process.stdout.isTTY && !args.has("json") ? new LiveScreen() : { show: printLines };
+  let shown = "";
+  process.once("SIGINT", () => process.exit(EXIT_CODE.done));
+  return reconnecting((onConnected) =>
+    withApp(args, async (app) => {
+      onConnected();
+      await app.followDocument();
+      let isConnected = true;
+      void app.session.broker.closed.then(() => {
+        isConnected = false;
+      });
+      for (; isConnected; await delay(WATCH_MS)) {
+        const result = await readStatus(app, only);
+        const lines = args.has("json") ? [JSON.stringify(result)] : formatStatus(result);
+        if (lines.join("\n") !== shown) screen.show(lines);
+        shown = lines.join("\n");
+      }
+      throw new TrivetError("broker-unreachable", "The broker has closed the connection.");
+    }),
+  );
+}
+
+async function readStatus(app: PublishedApp, only: string | undefined) {
+  const sites = (await rateSites(app)).filter(({ site }) => site === (only ?? site));
+  if (only !== undefined && sites.length === 0) throw new UsageError(`The fleet has no site ${only}`);
+  const counts = new Map<string, number>();
+  for (const { reason } of sites) if (reason) counts.set(reason, (counts.get(reason) ?? 0) + 1);
+  const causes = Array.from(counts, ([reason, count]) => ({ reason, count }));
+  causes.sort((one, other) => other.count - one.count);
+  const view = viewApp(app.name, app.document, sites);
+  return { ...view, rollout: only ? null : view.rollout, release: describeRelease(app), causes, sites };
+}
+
+/** The summary comes first, because `--watch` shows only as much as fits into the window. */
+function formatStatus(result: Awaited<ReturnType<typeof readStatus>>): readonly string[] {
+  const { app, release, releases, causes, rollout, sites } = result;
+  const rows = sites
+    .slice(0, ROWS_MAX)
+    .map(({ site, state, isOnline, wanted, running, reason }) => [
+      site,
+      isOnline ? state : `${state} (offline)`,
+      running === wanted ? `${running ?? "-"}` : `${running ?? "-"} -> ${wanted ?? "-"}`,
+      reason ?? "",
+    ]);
+  const worst = sites.find(({ evidence }) => evidence !== null);
+  const overview = [
+    causes.slice(0, CAUSES_MAX).map(({ reason, count: total }) => `At ${count(total, "site")}: ${reason}`),
+    releases.slice(0, CAUSES_MAX).map(([number, total]) => {
+      const bar = "#".repeat(Math.ceil((BAR_WIDTH * total) / sites.length));
+      return `Release ${`${number}`.padEnd(4)} ${bar.padEnd(BAR_WIDTH, ".")} ${count(total, "site")}`;
+    }),
+  ];
+  const blocks = [
+    [`${app}, release ${release}, at ${count(sites.length, "site")}: ${tally(sites)}.`],
+    ...(sites.length > 1 ? overview : []),
+    rollout ? formatRollout(rollout) : [],
+    [
       ...drawTable(["SITE", "STATE", "RELEASE", "PROBLEM"], rows),
       ...(sites.length > rows.length ? [`and ${sites.length - rows.length} more: see --json`] : []),
-      ...(worst ? ["", `At ${worst.site}:`, ...(worst.evidence ?? "").split("\n")] : []),
-      "",
-      `${app.name}, release ${describeRelease(app)}, at ${count(sites.length, "site")}: ${tally(sites)}.`,
-    ]);
-    return exitCodeOf(sites);
-  });
+    ],
+    worst ? [`At ${worst.site}:`, ...(worst.evidence ?? "").split("\n")] : [],
+  ];
+  return blocks
+    .filter((lines) => lines.length > 0)
+    .flatMap((lines, nth) => (nth > 0 ? ["", ...lines] : lines));
+}
+
+function formatRollout({ title, isUndone, steps }: RolloutView): readonly string[] {
+  const width = Math.max(...steps.map(({ label }) => label.length));
+  return [
+    `${title}: ${isUndone ? "the rollout was undone" : "rolling out"}`,
+    ...steps.map(({ label, isCurrent, stages, failed }) => {
+      const counts = stages.map(([stage, total]) => `${total} ${stage}`).join(", ") || "adds no site";
+      const names = failed.length > 0 ? ` (failed at ${failed.join(", ")})` : "";
+      return `${isCurrent ? ">" : " "} ${label.padEnd(width)}  ${counts}${names}`;
+    }),
+  ];
 }
 
 export function history(args: ParsedArguments): Promise<void> {
@@ -101,7 +183,7 @@ export function history(args: ParsedArguments): Promise<void> {
 async function rateSites(app: PublishedApp) {
   const { fleet, key } = app.session.shipper;
   const rated = Array.from(await app.sites(), ([site, { isOnline, report }]) => {
-    const { wanted = null, running = null, refusal } = report ?? {};
+    const { wanted = null, running = null, failing = null, refusal } = report ?? {};
     const isBehind = report !== null && (report.seen ?? 0) < app.document.version;
     const isTroubled = report?.state === "failed" || report?.state === "unhealthy";
     const state: (typeof STATES)[number] = isBehind && !isTroubled ? "behind" : (report?.state ?? "unknown");
@@ -112,6 +194,7 @@ async function rateSites(app: PublishedApp) {
       isOnline,
       wanted,
       running,
+      failing,
       reason,
       evidence: report?.evidence ? readEvidence(report, fleet.fleet, key) : null,
     };

@@ -13,6 +13,7 @@ import { DEFAULT_FILE, openSqliteFile } from "../database/sqlite-file.ts";
 import { withBrokerAs } from "../fleet/broker/with-broker.ts";
 import { type Fleet, knownFleet, readFleet } from "../fleet/directory/fleet-file.ts";
 import { COLLECTOR_KEY } from "../fleet/directory/secrets.ts";
+import { AppDocuments } from "./app-documents.ts";
 import { Collector } from "./collector.ts";
 import { databaseSink, linesSink } from "./sink.ts";
 import { SiteShare } from "./site-share.ts";
@@ -46,6 +47,7 @@ export async function collect(args: ParsedArguments): Promise<void> {
   const write = (line: string): void => void process.stderr.write(`${line}\n`);
   const logger = createLineLogger({ level: () => "info", journal: false, wallMs: clock.wallMs, write });
   let collector: Collector | null = null;
+  let apps: AppDocuments | null = null;
   const shares = new Map<string, SiteShare>();
   // Stop at once if this is the wrong database. One that is only down is waited for.
   await sink.writeBatches([]).catch((error: unknown) => {
@@ -53,7 +55,13 @@ export async function collect(args: ParsedArguments): Promise<void> {
   });
   const address = args.text("http") ?? (store === null ? "off" : DEFAULT_ADDRESS);
   const page =
-    address === "off" ? null : await serveWeb(address, args, { store, collector: () => collector });
+    address === "off"
+      ? null
+      : await serveWeb(address, args, {
+          store,
+          collector: () => collector,
+          apps: () => apps?.all ?? new Map(),
+        });
 
   const session = (): Promise<void> =>
     withBrokerAs("collector", args, async (broker, { fleet }) => {
@@ -71,6 +79,8 @@ export async function collect(args: ParsedArguments): Promise<void> {
         collector = new Collector({ broker, sites, key, sink, shareOf, scope, clock, logger });
         const changed = whenChanged(scope, broker.fleet);
         await collector.start();
+        apps = page !== null && store !== null ? new AppDocuments(broker) : null;
+        apps?.follow((reason) => logger.log("warn", "The page cannot show the apps' rollouts.", { reason }));
         logger.log("info", "Collecting.", {
           sites: sites.length,
           to: formatKeyLine(key),

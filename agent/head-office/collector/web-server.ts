@@ -8,6 +8,7 @@ import { errorTraits } from "../../platform/errors.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { AppDocument } from "../../services/apps/format/app-document.ts";
 import { storable } from "../database/database.ts";
 import type { OfficeStore } from "../database/office-store.ts";
 import { readFleetView, readSiteView } from "../database/read-views.ts";
@@ -16,7 +17,6 @@ import type { FleetView } from "../database/views.ts";
 import { readPublished } from "../fleet/broker/published.ts";
 import { knownFleet } from "../fleet/directory/fleet-file.ts";
 import { readPassword } from "../fleet/directory/secrets.ts";
-import { runningStepOf } from "../fleet/rollout/rollout.ts";
 import type { Collector } from "./collector.ts";
 
 export const DEFAULT_ADDRESS = "127.0.0.1:4100";
@@ -43,6 +43,8 @@ interface Served {
   readonly store: OfficeStore | null;
   /** Returns null while there is no connection to the broker. */
   readonly collector: () => Collector | null;
+  /** Returns the apps' documents, by name. */
+  readonly apps: () => ReadonlyMap<string, AppDocument>;
 }
 
 /** Serves head office's page, its JSON and the metrics at `address`. Resolves with the URL. Rejects with a `UsageError` or a `ListenError`. */
@@ -90,7 +92,7 @@ function isAllowed({ headers }: IncomingMessage, token: string | null): boolean 
 async function route(
   { method, url = "/", headers }: IncomingMessage,
   response: ServerResponse,
-  { store, collector }: Served,
+  { store, collector, apps }: Served,
   turns: Semaphore,
 ): Promise<void> {
   const { pathname, searchParams } = new URL(url, "http://localhost");
@@ -113,7 +115,7 @@ async function route(
       .writeHead(200, { "content-type": "text/html; charset=utf-8", "content-encoding": "gzip" })
       .end(page);
   } else if (name === "GET /api/fleet")
-    await sendJson(() => viewFleet(store, collector(), searchParams.get("search") ?? ""));
+    await sendJson(() => viewFleet(store, collector(), apps(), searchParams.get("search") ?? ""));
   else if (name === "GET /api/site")
     await sendJson(async () => {
       const view = await store.read((transaction, now) => readSiteView(transaction, site, now));
@@ -141,12 +143,14 @@ async function route(
 async function viewFleet(
   store: OfficeStore,
   collector: Collector | null,
+  apps: ReadonlyMap<string, AppDocument>,
   search: string,
 ): Promise<FleetView> {
   const fleet = knownFleet();
-  const published = readPublished(fleet, "");
-  const rollout = published && runningStepOf(published.content, Object.keys(fleet.sites));
-  const view = await store.read((transaction, now) => readFleetView(transaction, { now, search, rollout }));
+  const document = readPublished(fleet, "")?.content ?? null;
+  const view = await store.read((transaction, now) =>
+    readFleetView(transaction, { now, search, document, apps }),
+  );
   return { fleet: fleet.fleet, fault: collector === null ? NO_BROKER : collector.fault, ...view };
 }
 

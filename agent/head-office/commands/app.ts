@@ -1,8 +1,9 @@
 import type { CommandGroup } from "../../cli/command.ts";
+import { appLogsCommand } from "../../cli/commands/logs.ts";
 import { bump, deploy, NAMESPACE_FLAG, remove, rollBack, SITES_FLAG, TIMEOUT } from "../apps/deploy.ts";
 import { KEY_FLAGS, key, sealSecret } from "../apps/keys.ts";
 import { KEY_FLAG } from "../apps/shipper.ts";
-import { history, list, status } from "../apps/show.ts";
+import { history, list, status, WATCH_FLAG } from "../apps/show.ts";
 import { SOURCE_FLAGS } from "../apps/source.ts";
 import { BROKER_FLAGS } from "../fleet/broker/with-broker.ts";
 import { exclusively } from "../fleet/directory/fleet-file.ts";
@@ -53,14 +54,15 @@ export const appCommand: CommandGroup = {
     },
     {
       name: "status",
-      summary: "show an app at each site, and why it fails",
+      summary: "show an app's problems, releases and rollout across the fleet",
       operands: "APP [SITE]",
-      flags: COMMON_FLAGS,
+      flags: [WATCH_FLAG, ...COMMON_FLAGS],
       examples: {
         "trivet app status till 0421": "also shows the events and the last log lines at that site",
       },
       run: status,
     },
+    appLogsCommand,
     {
       name: "list",
       summary: "list the apps and their teams' keys",
@@ -78,7 +80,7 @@ export const appCommand: CommandGroup = {
     },
     {
       name: "rollback",
-      summary: "return to an earlier release, without running a migration",
+      summary: "return to an earlier release, without undoing a migration",
       operands: "APP [RELEASE]",
       flags: CHANGE_FLAGS,
       examples: {

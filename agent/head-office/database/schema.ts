@@ -28,8 +28,9 @@ const MIGRATIONS: readonly ((dialect: Dialect) => readonly string[])[] = [
       PRIMARY KEY (site, timeline, last))`,
     // `rank` is lowest for the worst site.
     `CREATE TABLE trivet_site (site text PRIMARY KEY, health text NOT NULL, state text NOT NULL, rank ${real} NOT NULL, problems ${json} NOT NULL,
-      checked_at ${time} NOT NULL, document text, agent text, software text, report ${json}, roster text)`,
-    `CREATE TABLE trivet_event (id ${serialKey}, site text NOT NULL, at ${time} NOT NULL, event text NOT NULL)`,
+      checked_at ${time} NOT NULL, document text, agent text, software text, apps ${json}, report ${json}, roster text)`,
+    // See `site-history.ts`.
+    `CREATE TABLE trivet_event (id ${serialKey}, site text NOT NULL, at ${time} NOT NULL, event text NOT NULL, cause text, ended_at ${time})`,
     "CREATE INDEX trivet_event_by_site ON trivet_event (site, id)",
   ],
 ];
@@ -62,7 +63,8 @@ export async function migrate(transaction: Transaction, fleet: string, now: Date
 /** Each site keeps this many events. */
 const EVENTS_MAX = 100;
 
-export type SiteEvent = readonly [site: string, event: string];
+/** Only a problem has a `cause`. */
+export type SiteEvent = readonly [site: string, event: string, cause?: string];
 
 /** Adds to the history of sites. */
 export async function addEvents(
@@ -72,9 +74,9 @@ export async function addEvents(
 ): Promise<void> {
   if (events.length === 0) return;
   await queryEach(
-    (v) => `INSERT INTO trivet_event (site, event, at) SELECT * FROM ${v}`,
-    ["text", "text", "time"],
-    events.map((event) => [...event, now]),
+    (v) => `INSERT INTO trivet_event (site, event, cause, at) SELECT * FROM ${v}`,
+    ["text", "text", "text", "time"],
+    events.map(([site, event, cause = null]) => [site, event, cause, now]),
   );
   const sites = [...new Set(events.map(([site]) => site))].map(quoteText);
   await query(`DELETE FROM trivet_event WHERE id IN (SELECT id FROM

@@ -2,13 +2,15 @@ import { describeSoftware } from "../../cli/format-status.ts";
 import type { Problem } from "../../core/status/problems.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { shortId } from "../../services/fleet/site/fleet-report.ts";
+import type { FleetReport } from "../../services/fleet/site/report-format.ts";
 import { rankOf, type SiteStatus } from "../fleet/show-sites.ts";
 import { type Cell, type Cells, storable, storableJson, type Transaction } from "./database.ts";
 import { addHistory, type OldVersion } from "./history.ts";
 import { nextRoster, type Roster } from "./roster.ts";
 import { addEvents, type SiteEvent } from "./schema.ts";
+import { describeNews, followProblems } from "./site-history.ts";
 
-const TEXT_LENGTH_MAX = 500;
+const TEXT_LENGTH_MAX = 600;
 
 /** Writes the sites' rows of `trivet_site`, and adds what has changed to their history. */
 export async function writeReports(
@@ -16,8 +18,7 @@ export async function writeReports(
   sites: readonly SiteStatus[],
   now: string,
 ): Promise<void> {
-  const found =
-    await transaction.query(`SELECT site, health, state, document, agent, software, report, roster FROM trivet_site
+  const found = await transaction.query(`SELECT site, report, roster FROM trivet_site
     WHERE site IN (${sites.map(({ site }) => quoteText(site))})`);
   const before = new Map(found.map(([site, ...rest]) => [site, rest]));
   const events: SiteEvent[] = [];
@@ -34,25 +35,27 @@ export async function writeReports(
     return text;
   };
   const toCells = (status: SiteStatus): Cells => {
-    const { site, problems, report } = status;
-    const old = before.get(site) ?? [];
-    // If the broker has lost a site's report, the row keeps the previous one.
-    const isForgotten = report === null && Boolean(old[5]);
-    const health = isForgotten ? "no uplink" : status.health;
-    const details = report
-      ? [report.seen.fleet, report.agent, describeSoftware(report.software) || null]
-          .map(toText)
-          .concat(toJson(report))
-      : [2, 3, 4, 5].map((nth) => old[nth] ?? null);
-    const shown = [health, toText(status.state), ...details];
-    const changes = LABELS.flatMap((label, nth) =>
-      shown[nth] && shown[nth] !== old[nth] ? `${label} ${shown[nth]}` : [],
-    );
-    const reason = health !== old[0] && problems[0] ? ` (${toText(problems[0].text)})` : "";
-    if (changes.length > 0 && health !== "never seen")
-      events.push([site, `Now: ${changes.join(", ")}${reason}.`]);
-    const roster = followRoster(status, old[6] ?? null);
-    return [site, `${rankOf({ ...status, health })}`, toJson(problems.map(toStored)), now, ...shown, roster];
+    const { site, problems } = status;
+    const [stored = null, roster = null] = before.get(site) ?? [];
+    const old: FleetReport | null = JSON.parse(`${stored}`);
+    // The row keeps the previous report if the broker has lost it, and the previous apps while a restarted agent does not know them.
+    const report = status.report ? { ...(old?.apps && { apps: old.apps }), ...status.report } : old;
+    const health = status.report === null && old !== null ? "no uplink" : status.health;
+    if (report !== null) for (const news of describeNews(old, report)) events.push([site, news]);
+    return [
+      ...[
+        site,
+        `${rankOf({ ...status, health })}`,
+        toJson(problems.map(toStored)),
+        now,
+        health,
+        status.state,
+      ],
+      ...[report?.seen.fleet, report?.agent, describeSoftware(report?.software ?? {}) || null].map(toText),
+      report?.apps ? toJson({ running: report.apps, failing: report.failing ?? {} }) : null,
+      report && toJson(report),
+      followRoster(status, roster),
+    ];
   };
   const names = [
     "rank",
@@ -63,20 +66,22 @@ export async function writeReports(
     "document",
     "agent",
     "software",
+    "apps",
     "report",
     "roster",
   ];
   await transaction.queryEach(
     (v) => `INSERT INTO trivet_site (site, ${names}) SELECT * FROM ${v} WHERE true
       ON CONFLICT (site) DO UPDATE SET ${names.map((name) => `${name} = excluded.${name}`)}`,
-    ["text", "real", "json", "time", "text", "text", "text", "text", "text", "json", "text"],
+    ["text", "real", "json", "time", "text", "text", "text", "text", "text", "json", "json", "text"],
     sites.toSorted((one, other) => one.site.localeCompare(other.site)).map(toCells),
   );
   await addHistory(transaction, versions, now);
+  // Without a report, nobody knows whether a problem has ended.
+  const known = sites.flatMap(({ site, report, problems }) => (report ? [[site, problems] as const] : []));
+  events.push(...(await followProblems(transaction, new Map(known), now)));
   await addEvents(transaction, events, now);
 }
-
-const LABELS = ["health", "documents", "version", "agent", "software"];
 
 /** Removes the reports of the sites that are no longer among `sites`. Their data stays. */
 export async function forgetOtherSites(

@@ -1,4 +1,6 @@
 import type { Problem } from "../../core/status/problems.ts";
+import type { AppView } from "../apps/app-view.ts";
+import type { RolloutView } from "../fleet/rollout/rollout-view.ts";
 
 /** The JSON that the collector serves to head office's page. Times are in milliseconds since 1970. */
 
@@ -13,13 +15,29 @@ export interface FleetView {
   readonly troubled: number;
   /** The reason why this collector cannot do its work, or null. */
   readonly fault: string | null;
-  /** The unfinished rollout, if any. `step` says which sites it has come to, and `states` counts those sites as above. */
-  readonly rollout: { readonly file: string; readonly step: string; readonly states: Counts } | null;
+  /** The worst causes of the sites' problems, and the number of the others. */
+  readonly causes: readonly Cause[];
+  readonly otherCauses: number;
+  readonly apps: readonly AppView[];
+  /** The unfinished rollout of the fleet's document, if any. */
+  readonly rollout: RolloutView | null;
   /** The most common versions, each list with the most sites first. */
   readonly versions: Readonly<Record<"document" | "agent" | "software", Counts>>;
   /** The worst sites that match the search. */
   readonly sites: readonly SiteLine[];
   readonly hasMore: boolean;
+}
+
+/** One problem that any number of sites have. */
+export interface Cause extends Pick<Problem, "id" | "severity" | "remedy"> {
+  readonly title: string;
+  /** The text at the first site, if the sites' texts differ. */
+  readonly example: string | null;
+  readonly count: number;
+  /** The first few sites. The remedy is for the first. */
+  readonly sites: readonly string[];
+  /** The search that lists all of them. */
+  readonly search: string;
 }
 
 export interface SiteLine {
@@ -43,6 +61,8 @@ export interface SiteView extends SiteLine {
       readonly agent: string | null;
     }[];
     readonly software?: Readonly<Record<string, string>>;
+    readonly apps?: Readonly<Record<string, number>>;
+    readonly failing?: Readonly<Record<string, number>>;
     readonly patchedAt?: Readonly<Record<string, number>>;
     readonly backupAt?: number;
     readonly unsentSince?: number;
@@ -55,7 +75,12 @@ export interface SiteView extends SiteLine {
   readonly backlog: number;
   readonly tables: readonly TableView[];
   /** Newest first. */
-  readonly events: readonly { readonly atMs: number; readonly event: string }[];
+  readonly events: readonly {
+    readonly atMs: number;
+    readonly event: string;
+    /** Only for a problem: when it ended, or null while it lasts. */
+    readonly endedMs?: number | null;
+  }[];
 }
 
 export interface TableView {

@@ -92,7 +92,7 @@ export async function init(args: ParsedArguments): Promise<void> {
   try {
     for (const directory of directories) await makePrivateDirectory(directory);
     const operators = [publicPem(await writeSigningKey(FLEET_KEY.defaultPath))];
-    await writeSigningKey(artifactKeyFlag().defaultPath);
+    const firstArtifactKey = publicPem(await writeSigningKey(artifactKeyFlag().defaultPath));
     await writeSigningKey(SEALING_KEY);
     await rm(`${SEALING_KEY}.pem`);
     const login = args.has("registry") && parseRegistry(args.text("registry") ?? "").login;
@@ -117,6 +117,7 @@ export async function init(args: ParsedArguments): Promise<void> {
       ...servers,
       operators,
       grantKey: publicPem(keys.grantKey),
+      firstArtifactKey,
       grants,
       sites: {},
     });

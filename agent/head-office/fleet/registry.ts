@@ -1,8 +1,9 @@
-import { createReadStream, existsSync } from "node:fs";
+import { createReadStream, existsSync, type ReadStream } from "node:fs";
 import type { IncomingMessage } from "node:http";
 import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { formatMib, showWhile } from "../../cli/transfer.ts";
 import { isWebUrl } from "../../core/config/setting-kind.ts";
 import { type JsonObject, parseJsonObject } from "../../platform/encoding/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -149,12 +150,16 @@ export class Repository {
   }
 
   async #put(path: string, type: string, source: Buffer | string, bytes = source.length): Promise<void> {
-    const body = () => (typeof source === "string" ? createReadStream(source) : Readable.from([source]));
-    const response = await this.#call(path, {
-      method: "PUT",
-      headers: { "content-type": type, "content-length": bytes },
-      body,
-    });
+    let file: ReadStream | undefined;
+    const body = (): Readable => {
+      if (typeof source !== "string") return Readable.from([source]);
+      file = createReadStream(source);
+      return file;
+    };
+    const response = await showWhile(
+      () => `uploading to the registry: ${formatMib(file?.bytesRead ?? 0)} of ${formatMib(bytes)}`,
+      this.#call(path, { method: "PUT", headers: { "content-type": type, "content-length": bytes }, body }),
+    );
     if (!response?.resume()) throw this.#failed("it has lost an upload. Try again");
   }
 

@@ -1,5 +1,6 @@
 import { type ParsedArguments, printNote, printResult } from "../../cli/command.ts";
 import { describePatches, describeSoftware } from "../../cli/format-status.ts";
+import { showStatus } from "../../cli/transfer.ts";
 import { checkCodeOf, formatProblems, withEntry } from "../../cli/troubleshooting.ts";
 import {
   atDesk,
@@ -214,6 +215,5 @@ function formatSummary(sites: readonly SiteStatus[], newest: number | undefined)
 }
 
 function showProgress(responded: number, online: number): void {
-  const text = responded === online ? "" : `${responded} of ${online} sites have responded`;
-  process.stderr.write(`\r\x1b[K${text}`);
+  showStatus(responded === online ? "" : `${responded} of ${online} sites have responded`);
 }

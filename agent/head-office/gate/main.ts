@@ -9,7 +9,7 @@ import { createSecureContext } from "node:tls";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { Gate } from "./gate.ts";
-import { RegistryRights } from "./rights.ts";
+import { loginOf, RegistryRights } from "./rights.ts";
 
 /**
  * `server/broker.mjs`, the fleet's broker: it runs Mosquitto behind a `Gate`, with the files in the working directory. It also checks the
@@ -73,9 +73,11 @@ process.on("SIGHUP", () => {
 });
 const loginsPath = join(process.env["RUNTIME_DIRECTORY"] ?? ".", "logins.sock");
 rmSync(loginsPath, { force: true });
-const logins = createHttpServer((request, response) =>
-  response.writeHead(rights.judge(request, clock.wallMs())).end(),
-);
+const logins = createHttpServer((request, response) => {
+  const status = rights.judge(request, clock.wallMs());
+  // nginx labels a site's metrics with this header. Its own reading of the login might differ from ours.
+  response.writeHead(status, status === 204 ? { "trivet-user": loginOf(request.headers).user } : {}).end();
+});
 await once(logins.listen({ path: loginsPath, readableAll: true, writableAll: true }), "listening");
 
 const gate = new Gate({ clock, logger, tls, brokerPath: SOCKET });

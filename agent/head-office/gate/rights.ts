@@ -19,7 +19,10 @@ export function isTeamTopic(app: string, action: "publish" | "subscribe", topic:
   return new RegExp(`^${FLEET}/(?:${(action === "publish" ? own : read).join("|")})$`).test(topic);
 }
 
-/** Decides who may use the registry. It knows the same users as Mosquitto, from the files in the working directory. */
+/** The URL at which the sites send their metrics. */
+const METRICS_PATH = "/api/v1/write";
+
+/** Decides who may use the registry, and send metrics. It knows the same users as Mosquitto, from the files in the working directory. */
 export class RegistryRights {
   readonly #hashes: ReadonlyMap<string, string>;
   /** Whoever may publish the fleet's documents may also store software. */
@@ -36,19 +39,28 @@ export class RegistryRights {
 
   /** Returns the status for nginx's `auth_request`, which describes the client's request in its headers. */
   judge({ headers }: IncomingMessage, wallMs: number): 204 | 401 | 403 {
-    const login = Buffer.from(headers.authorization?.replace(/^Basic /, "") ?? "", "base64").toString();
-    const [, user = "", password = ""] = /^([^:]*):(.*)$/.exec(login) ?? [];
+    const { user, password } = loginOf(headers);
     const { account, expiresMs, app } = parseUser(user);
     if (expiresMs <= wallMs || !matches(password, this.#hashes.get(user))) return 401;
-    if (this.#operators.has(user)) return 204;
     const [method, uri] = [`${headers["x-original-method"]}`, `${headers["x-original-uri"]}`];
+    const isOperator = this.#operators.has(user);
+    const isSite = app === null && !isOperator && !account.endsWith("@") && user !== "collector";
+    if (uri === METRICS_PATH) return isSite && method === "POST" ? 204 : 403;
+    if (isOperator) return 204;
     const [, repository, blob, query] = REGISTRY_PATH.exec(uri) ?? [];
     // A POST with parameters could mount a blob from another app's repository.
     const isMount = method === "POST" && (query ?? headers["content-type"]) !== undefined;
     if (app !== null) return repository === `apps/${app}` && method !== "DELETE" && !isMount ? 204 : 403;
-    const isSite = !account.endsWith("@") && user !== "collector";
     return isSite && method === "GET" && blob !== undefined ? 204 : 403;
   }
+}
+
+export function loginOf({
+  authorization = "",
+}: IncomingMessage["headers"]): Record<"user" | "password", string> {
+  const login = Buffer.from(authorization.replace(/^Basic /, ""), "base64").toString();
+  const [, user = "", password = ""] = /^([^:]*):(.*)$/.exec(login) ?? [];
+  return { user, password };
 }
 
 /** `stored` is `$7$ITERATIONS$SALT$HASH`, Mosquitto's format for PBKDF2 with SHA-512. */

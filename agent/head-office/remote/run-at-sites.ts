@@ -59,8 +59,8 @@ export async function runAtSites(
   const listed = label === undefined ? [...new Set(parseSitesFlag(remote, "site", knownFleet()))] : null;
   if (listed?.length === 0) throw new UsageError("--site needs a site");
   const [only] = listed?.length === 1 ? listed : [];
-  const { tabulate } = command;
-  if (only === undefined && tabulate === undefined)
+  const { tabulate, runAtAll } = command;
+  if (only === undefined && (tabulate ?? runAtAll) === undefined)
     throw new UsageError(`${path} works on one site at a time`);
 
   return withTunnels(remote, async (client) => {
@@ -71,6 +71,7 @@ export async function runAtSites(
       const site = isPassThrough ? siteOf(only) : await siteOf(only).prepare("api");
       return command.run({ ...args, site }).catch(blameSite);
     }
+    if (runAtAll !== undefined) return runAtAll(args, names.map(siteOf));
     return printTables(args, names, async (name) => {
       const site = await siteOf(name).prepare("api");
       return tabulate?.({ ...args, site })

@@ -15,13 +15,15 @@ import { Reconciler } from "../../services/kubernetes/node/reconciler.ts";
 import type { AddonsConfig } from "../kubernetes-host/programs.ts";
 import type { StartAddon } from "./addon.ts";
 import { startDevices } from "./devices.ts";
+import { recordEvents } from "./event-recorder.ts";
 import { startLoadBalancer } from "./load-balancer.ts";
+import { keepLogs } from "./log-keeper.ts";
 import { serveMetrics, startMetrics } from "./metrics.ts";
 import { startNetworkPolicy } from "./network-policy.ts";
 
 /**
  * The program `addons`, which runs on each box beside the kubelet. It is not a pod, so it needs no image, starts before the pods, and cannot
- * be evicted. The root program restarts it when the list of add-ons or the CA changes.
+ * be evicted. The root program restarts it when the list of add-ons or the CA changes. It also keeps the logs of ended pods, which needs no add-on.
  */
 
 const ADDONS: Readonly<Record<ProgramAddon, StartAddon>> = {
@@ -51,12 +53,14 @@ const onChange = (): void => rounds.wake();
 const reconciler = new Reconciler({ clock, logger }, onChange);
 const context = { ...config, scope, clock, logger, random, client, reconciler, onChange };
 const started = config.addons.map((name) => ({ name, reconcile: ADDONS[name](context) }));
+const findLogProblems = keepLogs(context);
+scope.spawn(recordEvents(context));
 
 let status: AddonsStatus = { working: [], problems: [] };
 const rounds = scope.every(BUSY_MS, () => {
   const states = started.map(({ name, reconcile }) => ({ name, ...reconcile() }));
   const working = states.flatMap(({ name, isWorking }) => (isWorking ? [name] : []));
-  status = { working, problems: states.flatMap(({ problems = [] }) => problems) };
+  status = { working, problems: [...states.flatMap(({ problems = [] }) => problems), ...findLogProblems()] };
   reconciler.sweep();
   return working.length === started.length ? STEADY_MS : BUSY_MS;
 });

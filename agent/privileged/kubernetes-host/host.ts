@@ -30,6 +30,7 @@ import {
   apiServerUrls,
   type BoxSpec,
   parseBoxSpec,
+  parseLogQuery,
   parseProgramName,
   parseVolumeName,
 } from "../../services/kubernetes/box-spec.ts";
@@ -46,6 +47,7 @@ import {
   listBlobs,
   receiveImage,
 } from "./images.ts";
+import { KEPT_LOGS, searchKeptLogs } from "./kept-logs.ts";
 import { POLICY_TABLE, replaceTable, setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
 import {
   DATASTORE_FLAGS,
@@ -88,7 +90,7 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
   await setUpPodNetwork(spec).catch((error: unknown) => failures.push(error));
   const programs = describePrograms(spec, await findFacts(host, spec));
   const disabled: ProgramName[] = spec.runsControllers ? [] : [...CONTROLLERS];
-  if (spec.addons.length === 0) disabled.push("addons");
+  if (spec.metrics === null) disabled.push("vmagent");
   if (disabled.length > 0) await supervisor.stop(disabled);
   const wanted = PROGRAMS.filter((name) => !disabled.includes(name));
   await Promise.all(
@@ -96,7 +98,7 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
       runProgram(host, name, programs[name], spec).catch((error: unknown) => failures.push(error)),
     ),
   );
-  // Delete the policy table only now, when the add-on that writes it has stopped and cannot recreate it.
+  // Delete the policy table only now, when the program that wrote it has been restarted without that add-on.
   if (!spec.addons.includes("network-policy")) await replaceTable(POLICY_TABLE, []);
   if (failures.length > 0) throw failures[0];
   await requireMemoryCgroup();
@@ -152,7 +154,7 @@ async function runProgram(
   }
   if (!spec.hasApiServed && "kubeconfig" in program.files) return;
   const args = Object.entries(program.flags).map(([flag, value]) => `--${flag}=${value}`);
-  await supervisor.start(name, args);
+  await supervisor.start(name, args, program.environment);
 }
 
 async function findFacts({ supervisor }: Host, { datastore }: BoxSpec): Promise<HostFacts> {
@@ -214,7 +216,12 @@ const CONNECTIONS_MAX = 128;
 /** Serves `HostVerbs` as `POST /VERB`, with JSON or an archive as request and response. A failure returns its reason as text. */
 export function createHostServer(host: Host): { server: Server; isBusy: () => boolean } {
   // Use separate locks, so that a long image import or volume deletion does not delay `apply`, which updates the routes.
-  const [box, images, volumes] = [new Semaphore(1), new Semaphore(1), new Semaphore(1)];
+  const [box, images, volumes, logs] = [
+    new Semaphore(1),
+    new Semaphore(1),
+    new Semaphore(1),
+    new Semaphore(1),
+  ];
   type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;
   const withLock =
     (lock: Semaphore, work: (argument: unknown) => Promise<unknown>): Handler =>
@@ -238,6 +245,10 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
     "receive-image": (request) => images.run(() => receiveImage(request)),
     "create-volume": withLock(volumes, (name) => createVolume(parseVolumeName(name))),
     "delete-volume": withLock(volumes, (name) => deleteVolume(host, parseVolumeName(name))),
+    "search-logs": withLock(logs, (argument) => {
+      const { namespace, ...query } = parseLogQuery(argument);
+      return searchKeptLogs(join(KEPT_LOGS, namespace), query);
+    }),
   };
   let running = 0;
   const server = createServer({ requestTimeout: IMPORT_MS }, async (request, response) => {

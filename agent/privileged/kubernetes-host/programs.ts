@@ -12,6 +12,7 @@ import {
 import type { BoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
 import { CONTAINERD_SOCKET } from "./images.ts";
+import { describeScrapes, SCRAPE_INTERVAL, SENT_SERIES } from "./scrapes.ts";
 
 /** A program's file. Keys and certificates are described rather than generated, so the same input always gives an equal `Program`. */
 export type ProgramFile =
@@ -26,6 +27,8 @@ export type ProgramFile =
 export interface Program {
   /** Each is passed as `--name=value`. No value has a space. */
   readonly flags: Readonly<Record<string, string | number | boolean>>;
+  /** For secrets, since every user can read a program's flags. No value needs quoting. */
+  readonly environment?: Readonly<Record<string, string>>;
   /** The files in the program's directory (`directoryOf`), by name. */
   readonly files: Readonly<Record<string, ProgramFile>>;
 }
@@ -45,6 +48,9 @@ export const DATASTORE_FLAGS = {
   "client.key": "etcd-keyfile",
 } as const;
 
+/** The kubelet begins a new file for a container's log when it finds the present one larger than this. */
+export const LOG_FILE_BYTES = 8 * 1024 * 1024;
+
 export function directoryOf(name: ProgramName): string {
   return `${RUN_DIRECTORY}/${name}`;
 }
@@ -57,6 +63,7 @@ export function describePrograms(spec: BoxSpec, host: HostFacts): Readonly<Recor
     "kube-proxy": proxy(spec),
     coredns: dns(spec),
     addons: addons(spec),
+    vmagent: vmagent(spec),
     "kube-controller-manager": controllerManager(spec),
     "kube-scheduler": controller("kube-scheduler", spec),
   };
@@ -284,6 +291,9 @@ function kubelet({ name, address, ranges, subnet, certificates }: BoxSpec, host:
       memory: `${512 + Math.round(host.memoryBytes / 10 / 2 ** 20)}Mi`,
       pid: "2000",
     },
+    containerLogMaxSize: `${LOG_FILE_BYTES}`,
+    // With more files, the kubelet would compress the older ones, and so write each line again. `log-keeper.ts` keeps them as they are.
+    containerLogMaxFiles: 2,
     podPidsLimit: 4_096,
     seccompDefault: true,
     enableProfilingHandler: false,
@@ -379,6 +389,48 @@ function addons({
       "server.pem": { certificate: { user: "addons", names: ["127.0.0.1"] } },
     },
     flags: { directory: directoryOf("addons") },
+  };
+}
+
+/** Its flags must suit both Debian 12's vmagent 1.79 and Debian 13's 1.112. */
+function vmagent({ name, metrics, certificates }: BoxSpec): Program {
+  if (metrics === null) return { files: {}, flags: {} };
+  const { url, site, login, authorities, proxy } = metrics;
+  const at = (file: string): string => `${directoryOf("vmagent")}/${file}`;
+  const tls = { ca_file: at("authority.pem"), cert_file: at("client.pem"), key_file: at("client.pem") };
+  return {
+    files: {
+      "scrapes.json": JSON.stringify(describeScrapes(name, tls), null, 2),
+      "sent.json": JSON.stringify(SENT_SERIES),
+      "authority.pem": certificates.root,
+      "client.pem": { certificate: { user: "trivet:vmagent" } },
+      ...(login && { password: login.password }),
+      ...(authorities && { "receiver.pem": authorities }),
+    },
+    environment: { remoteWrite_url: url, ...(proxy && { remoteWrite_proxyURL: proxy }) },
+    flags: {
+      "envflag.enable": true,
+      httpListenAddr: `127.0.0.1:${PORTS.vmagent}`,
+      loggerLevel: "ERROR",
+      "memory.allowedBytes": "32MB",
+      "promscrape.config": at("scrapes.json"),
+      "promscrape.maxScrapeSize": "2MB",
+      "remoteWrite.label": `site=${site}`,
+      "remoteWrite.relabelConfig": at("sent.json"),
+      // One request for all targets compresses better, and pays for the headers once.
+      "remoteWrite.flushInterval": SCRAPE_INTERVAL,
+      "remoteWrite.queues": 1,
+      // After an outage, the backlog must leave the uplink to the card payments.
+      "remoteWrite.rateLimit": 16_384,
+      // The queue is made of files of this size, so a lower limit would save nothing.
+      "remoteWrite.maxDiskUsagePerURL": "512MiB",
+      "remoteWrite.tmpDataPath": "/var/lib/trivet-vmagent",
+      ...(login && {
+        "remoteWrite.basicAuth.username": login.user,
+        "remoteWrite.basicAuth.passwordFile": at("password"),
+      }),
+      ...(authorities && { "remoteWrite.tlsCAFile": at("receiver.pem") }),
+    },
   };
 }
 

@@ -9,10 +9,12 @@ import type { Restarts } from "../../services/kubernetes/host-client.ts";
 import { directoryOf } from "./programs.ts";
 import { PACKAGE_DIRECTORY, requireTool, runTool } from "./run-tool.ts";
 
+type Environment = Readonly<Record<string, string>>;
+
 /** Keeps programs running by restarting each one whenever it exits. No method waits until a program is ready. */
 export interface Supervisor {
   /** Starts the program, unless it is already running. */
-  start(name: ProgramName, args: readonly string[]): Promise<void>;
+  start(name: ProgramName, args: readonly string[], environment?: Environment): Promise<void>;
   /** Resolves when the programs have exited. Pods keep running. */
   stop(names: readonly ProgramName[]): Promise<void>;
   countRestarts(): Promise<readonly Restarts[]>;
@@ -27,9 +29,12 @@ const LOG_LINES = "--lines=1000";
 
 /** Each program is a unit, `trivet-kube@NAME.service`. */
 export const SYSTEMD: Supervisor = {
-  async start(name, args) {
+  async start(name, args, environment) {
+    const lines = Object.entries({ ...environment, FLAGS: args.join(" ") }).map(
+      (pair) => `${pair.join("=")}\n`,
+    );
     // Replace the file atomically: systemd may read it at any time, and a kubelet without its flags has no authentication.
-    await replaceFileAt(`${directoryOf(name)}/environment`, `FLAGS=${args.join(" ")}\n`);
+    await replaceFileAt(`${directoryOf(name)}/environment`, lines.join(""));
     await runTool("systemctl", ["start", "--no-block", unitName(name)]);
   },
   async stop(names) {
@@ -70,10 +75,10 @@ export class Children implements Supervisor {
     this.#logger = logger;
   }
 
-  async start(name: ProgramName, args: readonly string[]): Promise<void> {
+  async start(name: ProgramName, args: readonly string[], environment: Environment = {}): Promise<void> {
     if (this.#wanted.has(name)) return;
-    if (name === "kubelet") this.#spawn(name, "bash", [FENCE, requireTool(name), ...args]);
-    else this.#spawn(name, requireTool(name), args);
+    if (name === "kubelet") this.#spawn(name, "bash", [FENCE, requireTool(name), ...args], environment);
+    else this.#spawn(name, requireTool(name), args, environment);
   }
 
   async stop(names: readonly ProgramName[]): Promise<void> {
@@ -88,9 +93,12 @@ export class Children implements Supervisor {
     return runTool("tail", [LOG_LINES, logOf(name)]);
   }
 
-  #spawn(name: ProgramName, path: string, args: readonly string[]): void {
+  #spawn(name: ProgramName, path: string, args: readonly string[], environment: Environment): void {
     const log = openSync(logOf(name), "a");
-    const child = spawn(path, args, { env: { ...process.env, ...ENVIRONMENT }, stdio: ["ignore", log, log] });
+    const child = spawn(path, args, {
+      env: { ...process.env, ...ENVIRONMENT, ...environment },
+      stdio: ["ignore", log, log],
+    });
     closeSync(log);
     this.#wanted.set(name, child);
     child.once("error", (reason) =>
@@ -105,7 +113,7 @@ export class Children implements Supervisor {
       appendFile(logOf(name), line, () => undefined);
       this.#wanted.set(
         name,
-        setTimeout(() => this.#spawn(name, path, args), RESTART_MS),
+        setTimeout(() => this.#spawn(name, path, args, environment), RESTART_MS),
       );
     });
   }

@@ -56,6 +56,9 @@ export const PORTS = {
   scheduler: 10259,
   /** This port is repeated in `configs/addons/metrics.yaml`. */
   addons: 10260,
+  /** Both are open only while the box sends metrics. */
+  agentMetrics: 10261,
+  vmagent: 10262,
 } as const;
 
 const SSH_PORT = 22;
@@ -79,6 +82,7 @@ export const PROGRAMS = [
   "kube-proxy",
   "coredns",
   "addons",
+  "vmagent",
   ...CONTROLLERS,
 ] as const;
 export type ProgramName = (typeof PROGRAMS)[number];

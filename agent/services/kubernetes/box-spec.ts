@@ -1,9 +1,10 @@
 import { isIPv4 } from "node:net";
 import * as v from "valibot";
 import { isOverlapping, isPodRange, isServiceRange } from "../../core/config/address-range.ts";
-import { integer, object, type Parsed, parse, text } from "../../core/config/schema.ts";
+import { integer, NAME, object, type Parsed, parse, text } from "../../core/config/schema.ts";
 import { isAddress, isHostEntry, isHostName } from "../../core/config/setting-kind.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { LOG_QUERY } from "../logs/log-search.ts";
 import { NODE_NAME, PORTS, PROGRAM_ADDONS, PROGRAMS, SUBNET_MAX } from "./box-layout.ts";
 
 /**
@@ -43,6 +44,24 @@ const AUTHORITY_CERTIFICATES = object({
 });
 export type AuthorityCertificates = Parsed<typeof AUTHORITY_CERTIFICATES>;
 
+/** The characters that need no quoting in a file for systemd's `EnvironmentFile`, or in vmagent's lists. */
+export const UNQUOTED = "\\w:/@.?&=%+~[\\]-";
+const PLAIN_URL = text("a URL without special characters", new RegExp(`^\\w+://[${UNQUOTED}]+$`));
+
+/** Where vmagent sends its samples. */
+const METRICS_TARGET = object({
+  url: PLAIN_URL,
+  /** The value of the label `site`. */
+  site: NAME,
+  login: v.nullable(
+    object({ user: text("a user name", new RegExp(`^[${UNQUOTED}]+$`)), password: v.string() }),
+  ),
+  /** The CA certificates as PEM, or null for the system's. */
+  authorities: v.nullable(v.string()),
+  proxy: v.nullable(PLAIN_URL),
+});
+export type MetricsTarget = Parsed<typeof METRICS_TARGET>;
+
 /** The desired state of Kubernetes on one box. */
 const BOX_SPEC = object({
   ...BOX_PLACE.entries,
@@ -74,6 +93,7 @@ const BOX_SPEC = object({
   /** Extra names for the API server's certificate. */
   apiNames: shortList(text("a DNS name or an IPv4 address", isHostName)),
   addons: shortList(v.picklist(PROGRAM_ADDONS)),
+  metrics: v.nullable(METRICS_TARGET),
   /** True once the API server has been ready. Its clients start only then, or they would back off. They keep running if it turns false. */
   hasApiServed: v.boolean(),
   runsControllers: v.boolean(),
@@ -94,10 +114,17 @@ export function apiServerUrls(spec: BoxSpec): ReadonlyMap<string, string> {
   ]);
 }
 
+export function isMetricsTarget(target: MetricsTarget): boolean {
+  return v.is(METRICS_TARGET, target);
+}
+
 /** These parsers throw `bad-request`. */
 export const parseBoxSpec = parser(BOX_SPEC);
 export const parseProgramName = parser(v.picklist(PROGRAMS));
 export const parseVolumeName = parser(text("pvc- followed by the UID of a claim", /^pvc-[0-9a-f-]{36}$/));
+export const parseLogQuery = parser(
+  object({ ...LOG_QUERY.entries, namespace: text("a namespace", NODE_NAME) }),
+);
 export const parseExportRequest = parser(object({ name: v.string(), omitted: v.array(v.string()) }));
 
 function shortList<Item extends v.GenericSchema>(item: Item) {

@@ -3,6 +3,7 @@ import { pipeline, Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { responseTo } from "../../platform/async/http-response.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { FoundLines, LogQuery } from "../logs/log-search.ts";
 import type { ProgramName } from "./box-layout.ts";
 import type { BoxSpec } from "./box-spec.ts";
 import { HOST_SOCKET } from "./installation.ts";
@@ -32,6 +33,8 @@ export interface HostVerbs {
   readonly "receive-image": Readable;
   readonly "create-volume": string;
   readonly "delete-volume": string;
+  /** Searches the logs that this box has of a namespace's pods. Returns null if it has none. */
+  readonly "search-logs": LogQuery & { readonly namespace: string };
 }
 
 interface HostResults {
@@ -40,6 +43,7 @@ interface HostResults {
   readonly "read-version": string;
   readonly "keep-images": readonly Image[];
   readonly "list-blobs": readonly string[];
+  readonly "search-logs": FoundLines | null;
 }
 
 export interface Restarts {

@@ -4,9 +4,11 @@ import { HARDWARE_PARTS } from "../../../agent/core/placement/measure/hardware.t
 import { DEFAULT_SHARE, type RecordedAccess, ROLES } from "../../../agent/core/security/access-tokens.ts";
 import type { SettingShown } from "../../../agent/core/startup/live-settings.ts";
 import { SEVERITIES } from "../../../agent/core/status/problem-kinds.ts";
+import type { AppSummary } from "../../../agent/services/fleet/site/apps-link.ts";
+import type { LogBatch } from "../../../agent/services/logs/site-logs.ts";
 import type { RunningAgent } from "../../../agent/services/maintenance.ts";
 import { LONG_TIMEOUT } from "./data-operations.ts";
-import { json, type Operation, PRETTY } from "./operation.ts";
+import { ERROR, json, type Operation, PRETTY } from "./operation.ts";
 import { PROBLEM_FIELDS } from "./report-schema.ts";
 import {
   alwaysTrue,
@@ -141,13 +143,45 @@ const AGENT = named(
 );
 const NODE = text("The node's name or id.");
 
+const LOG_BATCH = named(
+  "LogLines",
+  object<LogBatch>("The lines that a search has found.", {
+    lines: list(
+      "Oldest first.",
+      object("", {
+        atMs: integer("The Unix time in milliseconds."),
+        box: text("The box's name, or `-` for an event."),
+        source: text("`POD/CONTAINER`, `event/KIND/NAME`, or the level of an agent's line."),
+        text: text("The line, cut to 4,000 characters."),
+      }),
+    ),
+    isCut: boolean("True if earlier lines match too."),
+    missing: list(
+      "The boxes that have not answered.",
+      object("", { box: text("Its name."), reason: text("Why.") }),
+    ),
+  }),
+);
+
 export const MAINTENANCE_OPERATIONS: readonly Operation[] = [
   {
     route: "GET /logs",
     role: "reader",
     id: "getLogs",
-    description: "Returns the last 500 lines of this agent's log.",
-    response: json(shape("", { lines: texts("The lines, oldest first.") })),
+    description:
+      "Searches this agent's log, or an app's logs on all boxes. [Logs](../monitoring.md#logs) is the guide.",
+    parameters: {
+      app: text("An app, or any namespace. Without it, the agent's own log is searched."),
+      since: text("A duration such as `12h`, or a time such as `2027-01-04T03:00Z`."),
+      until: text("Like `since`."),
+      grep: text("A regular expression. Case matters only if it has a capital letter."),
+      tail: integer("The number of lines, from the end. The default is 1,000, and the maximum 10,000."),
+      follow: boolean("Keeps sending new lines until the client disconnects."),
+    },
+    response: {
+      ...json(LOG_BATCH),
+      "application/x-ndjson": either("With `follow`, one of these on each line.", LOG_BATCH, ERROR),
+    },
   },
   {
     route: "GET /doctor",
@@ -437,7 +471,44 @@ export const KEY_OPERATIONS: readonly Operation[] = [
   },
 ];
 
+const APP = object<AppSummary>("", {
+  name: text("The app's name."),
+  state: text("As in `trivet app status`."),
+  wanted: nullable(integer("The release that the site should run.")),
+  running: nullable(integer("The last release that has become ready.")),
+  reason: nullable(text("Why the app is not ready.")),
+  pods: nullable(
+    object("Null if this box cannot ask Kubernetes.", {
+      ready: integer("The pods that are ready."),
+      total: integer("The pods that have not ended."),
+      restarts: integer("The restarts of their containers."),
+    }),
+  ),
+  lastFailure: nullable(
+    object("It stays after the app has recovered.", {
+      atMs: integer("The Unix time in milliseconds at which the site noticed it."),
+      release: integer("The release that has failed."),
+      reason: text("What has happened."),
+    }),
+  ),
+});
+
 export const FLEET_OPERATIONS: readonly Operation[] = [
+  {
+    route: "GET /apps",
+    role: "monitor",
+    id: "listApps",
+    description: "Lists the site's [apps](../apps.md).",
+    response: json(shape("", { apps: list("", APP) })),
+  },
+  {
+    route: "GET /apps/evidence",
+    role: "reader",
+    id: "getAppEvidence",
+    description: "Returns the events and the log lines of an app's last failure.",
+    parameters: { app: text("The app's name.") },
+    response: json(shape("", { evidence: nullable(text("Null if there are none.")) })),
+  },
   {
     route: "GET /fleet",
     role: "monitor",

@@ -111,6 +111,12 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
       integer(""),
     ),
   ),
+  failing: optional(
+    map(
+      "By app: the running release while it is unhealthy, or a later one that has failed at the site.",
+      integer(),
+    ),
+  ),
   architectures: optional(texts("The architectures of the reachable boxes, such as `arm64`.")),
   patchedAt: optional(
     map(

@@ -246,7 +246,8 @@ t.test("monitoring and maintenance", async () => {
     "/score",
   ])
     await call(`GET ${path}`);
-  for (const path of ["/logs", "/doctor", "/hardware", "/settings", "/agents"]) await call(`GET ${path}`);
+  for (const path of ["/logs", "/apps", "/apps/evidence", "/doctor", "/hardware", "/settings", "/agents"])
+    await call(`GET ${path}`);
   // A restart needs systemd. The compiler checks the schema of its response, as it does for `/agents`.
   await call("POST /agents/restart", { body: '{"node": "n2"}', status: 400 });
 });

@@ -186,7 +186,7 @@ export class Office extends Desk {
 
   /** Gives a person a grant, as docs/remote-access.md describes. Resolves with that person's desk. */
   async hire(name: string, terms: string): Promise<Desk> {
-    const desk = new Desk(this.path(name));
+    const desk = new Desk(this.path(name), { ...this.options, env: {} });
     await mkdir(desk.path("secrets"), { recursive: true });
     await desk.run("key create --signing secrets/operator.key");
     await this.run(`grant create ${name} --key ${desk.path("secrets/operator.key.pem")} ${terms}`);

@@ -58,6 +58,23 @@ export class FleetServer {
     );
   }
 
+  /** Starts VictoriaMetrics as `metrics-labels.yml` describes, on the server's own address. Call it before `startRegistry`. Resolves with its URL. */
+  async startMetrics(host: string): Promise<string> {
+    const [address, nginx] = [`${host}:8428`, join(this.#directory, "nginx.conf")];
+    await writeFile(nginx, (await readFile(nginx, "utf8")).replace("127.0.0.1:8428", address));
+    // By default, a query ignores the last 30 seconds.
+    const flags = [
+      `-httpListenAddr=${address}`,
+      "-relabelConfig=metrics-labels.yml",
+      "-search.latencyOffset=0",
+    ];
+    const [program = "", ...args] = [...this.#enter, pathOf("victoria-metrics"), ...flags];
+    const log = openSync(logPath(`metrics-${process.pid}.log`), "a");
+    this.#others.push(spawn(program, args, { cwd: this.#directory, stdio: ["ignore", log, log] }));
+    closeSync(log);
+    return `http://${address}`;
+  }
+
   async stopRegistry(): Promise<void> {
     for (const child of this.#others.splice(0)) if (child.kill("SIGKILL")) await once(child, "exit");
   }

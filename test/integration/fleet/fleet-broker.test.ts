@@ -28,6 +28,7 @@ t.test("documents() misses none on a slow connection, because publish would over
       authorities: null,
       hasServer: false,
       grantKey: "",
+      firstArtifactKey: "",
       grants: [],
       registry: null,
       updates: null,
@@ -69,6 +70,7 @@ t.test(
         authorities: null,
         hasServer: false,
         grantKey: "",
+        firstArtifactKey: "",
         grants: [],
         registry: null,
         updates: null,
@@ -120,7 +122,14 @@ t.test("a connection that a second login has ended names that cause", async (t) 
   const mosquitto = await Mosquitto.start({ port, users: null, more: "use_username_as_clientid true\n" });
   t.teardown(() => mosquitto.end());
   const fleet: Fleet = {
-    ...{ fleet: "shop", broker: mosquitto.url, authorities: null, hasServer: false, grantKey: "" },
+    ...{
+      fleet: "shop",
+      broker: mosquitto.url,
+      authorities: null,
+      hasServer: false,
+      grantKey: "",
+      firstArtifactKey: "",
+    },
     ...{ grants: [], registry: null, updates: null, sites: {}, operators: [] },
   };
   const logIn = () => FleetBroker.open(fleet, accessTo(mosquitto.url), { user: "operator", password: "-" });
@@ -141,6 +150,7 @@ t.test("requests fail once the broker is gone, or a rollout would wait forever",
       authorities: null,
       hasServer: false,
       grantKey: "",
+      firstArtifactKey: "",
       grants: [],
       registry: null,
       updates: null,

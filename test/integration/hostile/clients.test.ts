@@ -143,6 +143,7 @@ function openOperator(host: string): Promise<FleetBroker> {
       ...access,
       hasServer: false,
       grantKey: "",
+      firstArtifactKey: "",
       grants: [],
       registry: null,
       updates: null,

@@ -84,7 +84,7 @@ t.test("awkward releases end as they should", async (t) => {
     await team.write({ "failing.yaml": "migration: sleep 5; exit 1" });
     const stops: (() => unknown)[] = [];
     team.start({ teardown: (stop) => void stops.push(stop) }, `${line} --values=failing.yaml`);
-    await team.until("app status db", /^0421 +installing.*rolling out/ms);
+    await team.until("app status db", /rolling out.*^0421 +installing/ms);
     for (const stop of stops) await stop();
     await team.until("app status db", /^0421 +failed/m);
     t.match(await team.try(line, "--values=failing.yaml"), { code: 1, stderr: /^Continuing.*undo/s });

@@ -1,16 +1,22 @@
-import { cp } from "node:fs/promises";
+import { appendFile, cp } from "node:fs/promises";
 import type { Test } from "tap";
 import { type Desk, Office } from "../../harness/fleet/desk.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
-import { writeBusyboxImage } from "../kubernetes/images.ts";
+import { BUSYBOX, writeBusyboxImage } from "../kubernetes/images.ts";
 import { type Box, eventually, Shop } from "../kubernetes/shop.ts";
 import { inNetwork, OFFICE, putBehindNat } from "../network/nat.ts";
 import type { VirtualHost } from "../network/virtual-network.ts";
 
 const COMMAND_MS = 1_200_000;
 export const QUICKLY = ["--steps=100", "--soak=0s"];
+
+interface Series {
+  readonly metric: Readonly<Record<string, string>>;
+  readonly values: readonly number[];
+  readonly timestamps: readonly number[];
+}
 
 /** Site 0421 with real Kubernetes behind NAT, and a head office with the fleet's own server. Site 0007 is enrolled, but has no box. */
 export async function openScene(t: Pick<Test, "teardown">, names: readonly string[]) {
@@ -44,6 +50,7 @@ export async function prepareScene(
     { address: OFFICE, enter: outside.enter, timeoutMs: COMMAND_MS },
     ...sites,
   );
+  const metricsUrl = await office.server.startMetrics(OFFICE);
   await office.server.startRegistry();
   await cp(office.path("secrets/artifact.key.pem"), office.path("keys/shop.pem"));
   const boot = (box: Box, bytesPerS = 100_000_000) =>
@@ -63,7 +70,16 @@ export async function prepareScene(
       if (answer !== wanted) throw new Error(answer);
       return true;
     });
-  return { shop, office, box, boot, ask, untilAnswer, countBytes };
+  /** Resolves with all samples that head office's VictoriaMetrics has of the matching series. */
+  const readSeries = async (match: string): Promise<readonly Series[]> => {
+    const { stdout } = await inNetwork(
+      outside,
+      `curl -sS ${metricsUrl}/api/v1/export --data-urlencode 'match[]=${match}'`,
+    );
+    return stdout.split("\n").flatMap((line) => (line === "" ? [] : JSON.parse(line)));
+  };
+  const setUplink = (state: "up" | "down") => inNetwork(router, `ip link set wan ${state}`);
+  return { shop, office, outside, box, boot, ask, untilAnswer, countBytes, readSeries, setUplink };
 }
 
 /** Gives a desk the chart `menu` and its image. Resolves with a function that deploys them with further flags. */
@@ -75,6 +91,42 @@ export async function prepareMenu(t: Pick<Test, "comment">, desk: Desk) {
     t.comment(`$ trivet app deploy menu menu.tar ${flags.join(" ")}\n${stderr}${stdout}`);
     return { code, output: stderr + stdout };
   };
+}
+
+/** Deploys an app that is one Deployment, whose pods run a shell script. The options add to the pod's template, and to the command. */
+export async function deployScript(
+  desk: Desk,
+  app: string,
+  script: string,
+  { metadata = {}, spec = {}, container = {}, flags = [] as readonly string[] } = {},
+): Promise<void> {
+  const containers = [{ name: app, image: BUSYBOX, command: ["sh", "-c", script], ...container }];
+  const template = {
+    metadata: { labels: { app }, ...metadata },
+    spec: { containers, terminationGracePeriodSeconds: 1, ...spec },
+  };
+  const deployment = {
+    ...{ apiVersion: "apps/v1", kind: "Deployment", metadata: { name: app } },
+    spec: { selector: { matchLabels: { app } }, template },
+  };
+  await desk.write({ [`${app}.json`]: JSON.stringify(deployment) });
+  await desk.run(`app deploy ${app}.json`, ...QUICKLY, ...flags);
+}
+
+/** Serves one counter, which grows each second. */
+export const COUNTER = {
+  script:
+    "mkdir /www; httpd -p 9090 -h /www; while sleep 1; do echo till_sales_total $((n+=1)) > /www/new; mv /www/new /www/metrics; done",
+  metadata: { annotations: { "prometheus.io/scrape": "true", "prometheus.io/port": "9090" } },
+};
+
+/** Publishes the setting `metrics-to`, as docs/monitoring.md describes. */
+export async function sendMetrics(office: Desk): Promise<void> {
+  await appendFile(
+    office.path("fleet.yaml"),
+    `settings: { metrics-to: "https://${OFFICE}:8443/api/v1/write" }\n`,
+  );
+  await office.run("fleet publish");
 }
 
 export async function seal(desk: Desk, app: string, input: string): Promise<string> {

@@ -83,6 +83,7 @@ t.test("trivet image import writes nowhere that the agent can plant a link", asy
     apiNames: [],
     addons: [],
     reservedPorts: [],
+    metrics: null,
     hasApiServed: false,
     runsControllers: false,
     siteAddress: null,

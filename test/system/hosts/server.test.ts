@@ -15,7 +15,7 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
   const [office, box] = machines.hosts as [DebianHost, DebianHost];
   const deb = makePackage("deb");
   for (const host of machines.hosts) await host.put(deb, "root/trivet.deb");
-  await office.download("mosquitto", "nginx", "docker-registry");
+  await office.download("mosquitto", "nginx", "docker-registry", "victoria-metrics");
   await sh(office, "dpkg-deb --extract /root/trivet.deb /; useradd --create-home ana");
   /** Runs a script as an operator who lets no other user read anything. */
   const atDesk = async (script: string): Promise<string> => {
@@ -34,17 +34,18 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     await sh(office, "systemctl stop blocker.socket");
   });
 
-  await t.test("it starts our two servers, and not those of the packages", async (t) => {
+  await t.test("it starts our servers, and not those of the packages", async (t) => {
     t.match(await install(), /The broker and the registry are running/);
     await atDesk("mkdir ../other; cd ../other; trivet fleet init other --host other.example");
     await t.rejects(sh(office, "/home/ana/other/server/install.sh"), /the server of another fleet/);
     await office.shutDown();
     await office.boot();
-    const ports = await eventually("both servers listen", async () => {
+    const ports = await eventually("all servers listen", async () => {
       const found = new Set((await sh(office, "ss -Hltn")).match(/(?<=:)\d+(?= )/g));
-      return found.size >= 2 ? [...found].sort() : null;
+      return found.size >= 3 ? [...found].sort() : null;
     });
-    t.strictSame(ports, ["8443", "8883"]);
+    t.strictSame(ports, ["8428", "8443", "8883"]);
+    t.match(await sh(office, "ss -Hltn sport 8428"), "127.0.0.1:8428");
   });
 
   await t.test("a site that is enrolled later logs in, and downloads its software", async (t) => {

@@ -80,6 +80,15 @@ t.test("a box with the amd64 image", async (t) => {
     t.match(await box.run("trivet kubectl logs client"), /^web-/m);
   });
 
+  await step("keeps the logs on the data partition, and searches them", async (t) => {
+    await box.run("trivet kubectl delete pod client greedy");
+    t.ok(await untilShown(box, "trivet app logs default", /client\/\S+ web-/));
+    t.match(await box.run("trivet app logs default --grep memory"), /greedy.*out of memory/);
+    t.equal(await box.run("stat --format=%d /data /var/log/trivet-pods | uniq | wc -l"), "1");
+    t.match(await box.run("trivet logs --grep Serving"), /Z info +Serving\./);
+    t.match(await box.run("vmagent --help 2>&1 || true"), "remoteWrite.url");
+  });
+
   await step("kills only the exclusive pod when the agent's lease ends", async (t) => {
     const running = "pgrep -af '^(sleep 86400|httpd -f)' | cut -d' ' -f2 | sort";
     await untilShown(box, running, /^httpd\nsleep$/);

@@ -115,6 +115,40 @@ t.test("the packages, on Debian with systemd", async (t) => {
     t.ok(await shows(one, "trivet kubectl describe node shop-1", /trivet.local\/zero: +1/));
   });
 
+  await step("logs outlive their pod, and the agent's its restart", async (t) => {
+    await sh(
+      one,
+      "trivet kubectl run once --image=trivet.local/busybox:1 --restart=Never -- echo out of paper",
+    );
+    await shows(one, "trivet kubectl get pod once", /Completed/);
+    await sh(one, "trivet kubectl delete pod once; systemctl kill --signal=KILL trivet");
+    await shows(one, "ls /var/log/pods | grep -c once || true", /^0$/);
+    t.ok(await shows(one, "trivet app logs default --grep paper", /^\S+Z shop-1 once\/once out of paper$/));
+    const own = await sh(one, "trivet logs --since 1h --grep 'Serving\\.|exited'");
+    t.match(own, /Z info +Serving\..*\n.*Z warn .*Main process exited, code=killed.*\n.*Z info +Serving\./);
+    t.notMatch(await sh(one, "trivet logs"), /<\d>/);
+    await untilHealthy(one);
+  });
+
+  await step("Debian's vmagent sends metrics from its sandbox to any receiver", async (t) => {
+    await configure(one, "metrics-to: http://ana:a%2Cb@127.0.0.1:8428/api/v1/write");
+    await shows(one, "trivet status", /sends no metrics: the package victoria-metrics is not installed/);
+    await one.download("victoria-metrics");
+    await sh(one, "systemctl mask victoria-metrics; apt-get install -y victoria-metrics");
+    await sh(
+      one,
+      "systemd-run victoria-metrics -httpListenAddr=127.0.0.1:8428 -storageDataPath=/root/metrics -httpAuth.username=ana -httpAuth.password=a,b",
+    );
+    const query = "http://ana:a%2Cb@127.0.0.1:8428/api/v1/export?match=up";
+    const ask = `node -e 'http.get("${query}", (response) => response.pipe(process.stdout))'`;
+    for (const job of ["trivet", "kubelet"])
+      t.ok(await shows(one, ask, new RegExp(`"job":"${job}".*"values":\\[(0,)*1`)));
+    t.notMatch(await sh(one, "ps -o user,args -C vmagent"), /^root|8428|a,b/m);
+    await configure(one, "");
+    t.ok(await shows(one, "systemctl is-active trivet-kube@vmagent || true", /^inactive$/));
+    await untilHealthy(one);
+  });
+
   await step("an upgrade of the agent leaves programs and pods alone", async (t) => {
     const before = await pidsOf(one);
     await sh(one, "dpkg --install /root/0.deb");

@@ -26,9 +26,9 @@ t.test("the reference has exactly the routes of Kubernetes, with their roles", a
 });
 
 t.test("the reference has exactly the query parameters that the handlers read", async (t) => {
-  const source = readdirSync(projectPath("agent/core/api"), { recursive: true, encoding: "utf8" })
-    .filter((file) => file.endsWith(".ts"))
-    .map((file) => readFileSync(projectPath("agent/core/api", file), "utf8"))
+  const source = readdirSync(projectPath("agent"), { recursive: true, encoding: "utf8" })
+    .filter((file) => /^(?:core.api|services).*\.ts$/.test(file))
+    .map((file) => readFileSync(projectPath("agent", file), "utf8"))
     .join("");
   const read = Array.from(
     source.matchAll(/\.(?:text|flag|choice|integer|durationMs)\(\s*"([^"]+)"/g),

@@ -1,6 +1,12 @@
 import { readFileSync } from "node:fs";
 import { t } from "tap";
-import { findCommand, isRemote, parseArguments, splitLeadingFlags } from "../../../agent/cli/command.ts";
+import {
+  findCommand,
+  isRemote,
+  isForSite as namesSite,
+  parseArguments,
+  splitLeadingFlags,
+} from "../../../agent/cli/command.ts";
 import { formatProblems, forReader } from "../../../agent/cli/troubleshooting.ts";
 import { COMMANDS } from "../../../agent/commands.ts";
 import { PROBLEM_IDS } from "../../../agent/core/status/problem-kinds.ts";
@@ -22,7 +28,7 @@ function parse(words: readonly string[]) {
     rest: args,
   } = findCommand({ name: "trivet", summary: "", subcommands: COMMANDS }, rest);
   if (!("run" in command)) throw new Error(`there is no command trivet ${words.join(" ")}`);
-  const isForSite = leading.length > 0;
+  const isForSite = namesSite(command, leading, args);
   const flags = [...(command.flags ?? []), ...(isForSite ? REMOTE_FLAGS : [])];
   if (!command.isPassThrough) parseArguments({ ...command, flags }, [...leading, ...args], path);
   return { isForSite, needsAgent: isRemote(command) };

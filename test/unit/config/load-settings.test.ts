@@ -65,6 +65,7 @@ t.test("loadSettings() has a default for everything", async (t) => {
     kubernetesNames: [],
     kubernetesAudit: "off",
     addons: null,
+    metricsTo: null,
     dnsForwarders: [],
     dnsHosts: [],
     httpsCert: null,

@@ -38,7 +38,7 @@ t.test("editorSchema() rejects a mistake at its place", async (t) => {
   const token = { hash: "0".repeat(64), role: "reader", topics: ["#"] };
   const cases: readonly (readonly [object, string])[] = [
     [{ setings: {} }, ""],
-    [{ rollout: { file: "a", ownRules: [0, 0] } }, ""],
+    [{ rollout: { file: "a", ownRules: [0, 0], plan: { steps: [], current: 0 } } }, ""],
     [{ site: 421 }, "/site"],
     [{ settings: { "log-levle": "info" } }, "/settings"],
     [{ settings: { data: "/tmp" } }, "/settings"],

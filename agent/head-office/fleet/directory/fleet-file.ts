@@ -27,6 +27,8 @@ export interface Fleet {
   readonly operators: readonly string[];
   /** The public key that signs grants and orders, as PEM. */
   readonly grantKey: string;
+  /** The public half of the artifact key that the fleet began with, as PEM. `successions` leads from it to the current one. */
+  readonly firstArtifactKey: string;
   /** The successions of the grant key and the artifact key. Each fleet-wide document carries them. Absent if there are none. */
   readonly successions?: NonNullable<FleetDocument["successions"]>;
   /** The grants that have been issued, oldest first. */

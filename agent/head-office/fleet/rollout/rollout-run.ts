@@ -3,7 +3,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { EXIT_CODE, type ParsedArguments, printNote, printResult, UsageError } from "../../../cli/command.ts";
 import { durationFlag } from "../../../cli/duration-flag.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
-import { Progress } from "../../../cli/transfer.ts";
+import { formatClock, showStatus, showWhile } from "../../../cli/transfer.ts";
 import { describeTime } from "../../../core/placement/plan/explain.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
@@ -105,9 +105,10 @@ export class RolloutRun {
       await this.#save();
       if (step.version > this.#reached) await subject.publish(bytesOf(step));
       this.#reached = step.version;
-      sites = await this.#watch(subject, step);
+      const shown: Shown = { line: step.label, soakEndMs: Number.POSITIVE_INFINITY };
+      const place = `step ${rollout.steps.indexOf(step) + 1} of ${rollout.steps.length}`;
+      sites = await showWhile(() => `${place}, ${formatShown(shown)}`, this.#watch(subject, step, shown));
     }
-    showProgress("");
     return sites && this.#reached < rollout.undo.version ? { isUndone: false, sites } : this.undo(subject);
   }
 
@@ -132,7 +133,7 @@ export class RolloutRun {
   }
 
   /** Waits until the step's soak time is over and no site is pending, or a later step is published. Returns null if too many sites fail. */
-  async #watch(subject: Subject, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
+  async #watch(subject: Subject, step: RolloutStep, shown: Shown): Promise<readonly SiteProgress[] | null> {
     const { deadlineMs, stopAt } = this.#options;
     const soakMs = step.soakMs ?? this.#options.soakMs;
     const beganMs = performance.now();
@@ -148,8 +149,7 @@ export class RolloutRun {
       await this.#save();
       await subject.resend?.();
       const line = `${step.label}: ${sites.length === 0 ? "no site is in this step" : describeProgress(sites)}`;
-      if (process.stderr.isTTY) showProgress(line);
-      else if (line !== logged) log(line);
+      if (!process.stderr.isTTY && line !== logged) log(line);
       logged = line;
 
       const nowMs = performance.now();
@@ -171,6 +171,7 @@ export class RolloutRun {
       ];
       const hasSpread = done.length >= SOAK_SHARE * (done.length + pending.length);
       if (hasSpread && !isUntried) soakEndMs = Math.min(soakEndMs, nowMs + soakMs);
+      Object.assign(shown, { line, soakEndMs });
       const isHeld = isUntried || !hasSpread || sitesAt(sites, "applying", "updating", "silent").length > 0;
       if (!isHeld && nowMs >= soakEndMs) return sites;
       const slow = sitesAt(sites, "updating", "waiting");
@@ -278,14 +279,21 @@ export class RolloutRun {
   }
 }
 
-export function log(line: string): void {
-  showProgress("");
-  printNote(line);
+/** What a terminal shows of the running step. `soakEndMs` is on the clock of `performance.now`. */
+interface Shown {
+  line: string;
+  soakEndMs: number;
 }
 
-/** Replaces the current line of a terminal with as much of the text as fits. */
-function showProgress(text: string): void {
-  new Progress("").show(text.replaceAll("\n  ", "; ").slice(0, process.stderr.columns - 1));
+function formatShown({ line, soakEndMs }: Shown): string {
+  const leftMs = soakEndMs - performance.now();
+  const soak = leftMs > 0 && Number.isFinite(leftMs) ? `${formatClock(leftMs)} left to soak, ` : "";
+  return `${soak}${line.replaceAll("\n  ", "; ")}`;
+}
+
+export function log(line: string): void {
+  showStatus("");
+  printNote(line);
 }
 
 function stalled(why: string): TrivetError {
@@ -344,7 +352,7 @@ export async function reconnecting<T>(attempt: (onConnected: () => void) => Prom
         retries = RETRIES_MAX;
       });
     } catch (error) {
-      showProgress("");
+      showStatus("");
       const isUnconfirmed = isTrivetError(error, "publish-unconfirmed") && ++unconfirmed < PUBLISH_ATTEMPTS;
       if (retries === 0 || !(isUnconfirmed || isTrivetError(error, "broker-unreachable"))) throw error;
       log(`${messageOf(error)} Retrying.`);

@@ -6,7 +6,6 @@ import { SETTINGS } from "../../../core/config/settings.ts";
 import { isJsonObject, type JsonObject, parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { ruleMatches } from "../../../services/fleet/document/desired-state.ts";
 import {
   type DesiredConfig,
   type FleetDocument,
@@ -98,7 +97,9 @@ export function prepareRollout({
     return sign(
       group,
       nth,
-      group.for.length === 0 ? after : { ...before, rules, rollout: { file, ownRules } },
+      group.for.length === 0
+        ? after
+        : { ...before, rules, rollout: { file, ownRules, plan: { steps: groups, current: nth } } },
     );
   });
   const software = Object.fromEntries(changed.map((name) => [name, newVersions(name, before, after)]));
@@ -145,29 +146,6 @@ export function assertFinished({ rollout }: FleetDocument): void {
     "- To revert it without that file: trivet fleet get > before.yaml && trivet fleet publish before.yaml",
   ];
   throw new TrivetError("conflict", lines.join("\n"));
-}
-
-export interface RunningStep {
-  readonly file: string;
-  /** The step's sites in words, such as "0007 and 10 % of the sites". */
-  readonly step: string;
-  readonly sites: readonly string[];
-}
-
-/** Describes the step of an unfinished rollout that the published `document` is. Returns null if it is none. */
-export function runningStepOf(
-  { fleet, rollout, rules = [] }: FleetDocument,
-  all: readonly string[],
-): RunningStep | null {
-  if (rollout === undefined) return null;
-  const added = rules.slice(0, rollout.ownRules[0]);
-  const parts = added.map(({ for: { site, share } }) =>
-    share === undefined ? [site].flat().join(", ") : `${share} % of the sites`,
-  );
-  const sites = all.filter((site) =>
-    added.some((rule) => ruleMatches(rule, { fleet, site, node: null }, {})),
-  );
-  return { file: rollout.file, step: parts.join(" and "), sites };
 }
 
 /** Returns the document without the changes of an unfinished rollout. Publishing the result has the effect of that rollout's undo. */

@@ -2,7 +2,7 @@ import type { KeyObject } from "node:crypto";
 import * as v from "valibot";
 import { integer, NAME, object, type Parsed, parse, record } from "../../../core/config/schema.ts";
 import { ruleMatches } from "../../fleet/document/desired-state.ts";
-import { DOCUMENT_BYTES_MAX, refused } from "../../fleet/document/fleet-document.ts";
+import { DOCUMENT_BYTES_MAX, ROLLOUT_PLAN, refused } from "../../fleet/document/fleet-document.ts";
 import { findSigners, keyOfLine, parseSignedJson, signJson } from "../../fleet/signature.ts";
 import { hashDocument } from "../../fleet/site/fleet-report.ts";
 import { APP_NAME, type CatalogEntry } from "./catalog.ts";
@@ -34,6 +34,8 @@ const APP_DOCUMENT = object({
   sites: record(NAME, TARGET),
   /** Present until a rollout has succeeded. It overrides the other fields at the sites that match one of the conditions, or at all without any. */
   rollout: v.exactOptional(object({ for: v.array(record(v.string(), v.unknown())), target: TARGET })),
+  /** Present while a release is rolled out, and after that has been undone. */
+  plan: v.exactOptional(object({ ...ROLLOUT_PLAN.entries, release: integer(1) })),
 });
 export type AppDocument = Parsed<typeof APP_DOCUMENT>;
 

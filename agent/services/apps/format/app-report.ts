@@ -28,6 +28,8 @@ const APP_REPORT = object({
   /** The numbers of the release that the site should run, and of the last one that has become ready. */
   wanted: v.nullable(integer(1)),
   running: v.nullable(integer(1)),
+  /** The running release while it is unhealthy, or a later one that has failed here. That stays when its rollout is undone. */
+  failing: v.exactOptional(integer(1)),
   /** `failed` means that the site has given up on the wanted release, and `unhealthy` that this release has broken since it was ready. */
   state: v.picklist(APP_STATES),
   reason: v.exactOptional(REASON),

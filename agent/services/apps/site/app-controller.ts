@@ -122,7 +122,7 @@ export class AppController {
 
   /** Resolves with true if the revision has become ready or has failed, and with false if it has to wait. */
   async #install(app: SiteApp, cluster: AppObjects, revision: Revision): Promise<boolean> {
-    const { objects, isImported, logger } = this.#options;
+    const { objects, isImported, logger, clock } = this.#options;
     const fields = { app: app.name, release: revision.release.number };
     try {
       const installation = this.#installation(app, cluster, revision);
@@ -141,7 +141,10 @@ export class AppController {
         evidence: error.cause.slice(0, EVIDENCE_LENGTH_MAX),
       };
       logger.log("warn", "A release has failed.", { ...fields, reason });
-      await changeState(objects, app.name, () => ({ failure: { revision, reason, ...evidence } }));
+      await changeState(objects, app.name, () => ({
+        failure: { revision, reason, ...evidence },
+        incident: { release: fields.release, atMs: clock.wallMs(), reason, ...evidence },
+      }));
     }
     return true;
   }
@@ -151,7 +154,7 @@ export class AppController {
     for (const path of state.objects) await cluster.prune(path);
     await changeState(this.#options.objects, name, () => ({
       ...{ good: null, trouble: null, begun: null, objects: [], volumes: [] },
-      ...(wanted === null && { failure: null, wait: null }),
+      ...(wanted === null && { failure: null, incident: null, wait: null }),
     }));
   }
 
@@ -168,7 +171,14 @@ export class AppController {
       admin.signal.addEventListener("abort", () => this.#watchdogs.delete(name), { once: true });
     }
     const changes = (await this.#watchdogs.get(name)?.watchdog.check(state)) ?? {};
-    await changeState(this.#options.objects, name, (now) => (isSameRevision(now.good, good) ? changes : {}));
+    const { trouble } = changes;
+    const isNew = trouble && trouble.reason !== state.trouble?.reason;
+    const incident = isNew && {
+      incident: { ...trouble, release: good.release.number, atMs: clock.wallMs() },
+    };
+    await changeState(this.#options.objects, name, (now) =>
+      isSameRevision(now.good, good) ? { ...changes, ...incident } : {},
+    );
   }
 
   /** Returns null until the release has arrived. Throws like `#render`. */

@@ -33,6 +33,8 @@ export interface AppState {
   readonly trouble: Trouble | null;
   /** The revision that the site has given up on. */
   readonly failure: (Trouble & { readonly revision: Revision }) | null;
+  /** The last `trouble` or `failure`, which stays when that is over. `atMs` is the Unix time at which it began. */
+  readonly incident: (Trouble & { readonly release: number; readonly atMs: number }) | null;
   /** Why the wanted revision cannot be installed yet. */
   readonly wait: { readonly reason: string; readonly revision: Revision } | null;
   /** The error that has kept the site from changing the app for a while. */
@@ -51,7 +53,7 @@ export type StateStore = Pick<ObjectsService, "get" | "write">;
 
 const EMPTY: AppState = {
   ...{ good: null, readyMs: 0, trouble: null, failure: null, wait: null, obstacle: null, begun: null },
-  ...{ objects: [], volumes: [], salt: "" },
+  ...{ incident: null, objects: [], volumes: [], salt: "" },
 };
 
 export function parseState(body: Uint8Array | undefined): AppState {

@@ -1,14 +1,18 @@
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import { type PlainAppReport, REASON_LENGTH_MAX } from "../format/app-report.ts";
 import type { SiteApp } from "./app-controller.ts";
-import { isSameRevision, type Trouble } from "./app-state.ts";
+import { type AppState, isSameRevision, type Trouble } from "./app-state.ts";
 
-type Summary = Pick<PlainAppReport, "wanted" | "running" | "state" | "reason" | "evidence" | "isExcused">;
+type Summary = Pick<
+  PlainAppReport,
+  "wanted" | "running" | "failing" | "state" | "reason" | "evidence" | "isExcused"
+>;
 
 /** Says how far the site has got with an app. `obstacle` is why a box cannot fetch the wanted release, or null. */
 export function summarize({ wanted, state }: SiteApp, obstacle: string | null): Summary {
   const { good, trouble, failure, wait, objects } = state;
-  const numbers = { wanted: wanted?.release.number ?? null, running: good?.release.number ?? null };
+  const [running, failing] = [good?.release.number ?? null, findFailing(state)];
+  const numbers = { wanted: wanted?.release.number ?? null, running, ...(failing && { failing }) };
   const because = (kind: Summary["state"], { reason, evidence, isExcused }: Trouble): Summary => ({
     ...numbers,
     state: kind,
@@ -27,6 +31,13 @@ export function summarize({ wanted, state }: SiteApp, obstacle: string | null): 
   if (failure && isSameRevision(failure.revision, wanted)) return because("failed", failure);
   const reason = wait && isSameRevision(wait.revision, wanted) ? wait.reason : obstacle;
   return reason === null ? busy : because("waiting", { reason });
+}
+
+/** See `AppReport.failing`. */
+function findFailing({ good, trouble, failure, incident }: AppState): number | undefined {
+  const last = Math.max(failure?.revision.release.number ?? 0, incident?.release ?? 0);
+  if (last > (good?.release.number ?? 0)) return last;
+  return trouble ? good?.release.number : undefined;
 }
 
 /** The running release's health is a problem whatever becomes of the next one. */

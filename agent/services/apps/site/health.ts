@@ -20,6 +20,7 @@ interface ContainerState {
 
 interface Container {
   readonly name: string;
+  readonly restartCount?: number;
   readonly state?: ContainerState;
   readonly lastState?: ContainerState;
 }
@@ -185,6 +186,18 @@ export async function listPods(client: KubeClient, object: Live): Promise<readon
   // An evicted pod stays in the list, although it has been replaced.
   const isCurrent = (pod: Live) => !pod.metadata.deletionTimestamp && (isTask(object) || !hasFailed(pod));
   return pods.filter((pod) => isOwn(pod) && isCurrent(pod)).sort(newestFirst);
+}
+
+/** Counts a namespace's pods that should be running. Rejects as `KubeClient` does. */
+export async function countPods(client: KubeClient, namespace: string) {
+  const query = new URLSearchParams({ fieldSelector: "status.phase!=Succeeded,status.phase!=Failed" });
+  const all = await client.list<Live>(`/api/v1/namespaces/${namespace}/pods?${query}`);
+  const pods = all.filter(({ metadata }) => !metadata.deletionTimestamp);
+  return {
+    ready: pods.filter((pod) => conditionOf(pod, "Ready")).length,
+    total: pods.length,
+    restarts: pods.flatMap(containersOf).reduce((sum, { restartCount = 0 }) => sum + restartCount, 0),
+  };
 }
 
 /** Resolves with the CronJob's last Job that has ended, if that has failed. A run that began at a time that does not count is ignored. */

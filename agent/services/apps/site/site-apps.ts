@@ -7,12 +7,13 @@ import type { ObjectsService } from "../../../core/datastore/objects-service.ts"
 import type { Problem } from "../../../core/status/problems.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import type { Task } from "../../../platform/async/scope.ts";
+import type { MetricsText } from "../../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, unlessInvalid } from "../../../platform/trivet-error.ts";
 import { readTrust } from "../../fleet/artifact-policy.ts";
 import { refused } from "../../fleet/document/fleet-document.ts";
 import { REGISTRY_LOGIN, unseal, unwrapSealingKeys } from "../../fleet/sealing.ts";
 import { formatKeyLine, idOfKey, keyOfLine } from "../../fleet/signature.ts";
-import type { AppMessage, AppsInput, AppsLink } from "../../fleet/site/apps-link.ts";
+import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../../fleet/site/apps-link.ts";
 import { changeProblem } from "../../fleet/site/change-problems.ts";
 import { CATALOG, FLEET_OBJECTS } from "../../fleet/site/fleet-objects.ts";
 import { hashDocument } from "../../fleet/site/fleet-report.ts";
@@ -41,6 +42,7 @@ import { APP_KIND, parseState, revisionOf, TIMEOUT_MS } from "./app-state.ts";
 import { findProblems, summarize } from "./app-status.ts";
 import type { AppAccess } from "./app-tokens.ts";
 import { Downloads, type NodeApps, RELEASE_KIND, shortHash } from "./downloads.ts";
+import { countPods } from "./health.ts";
 
 const [TICK_MS, IDLE_MS] = [1_000, 60_000];
 const SEALING_KEYS = "sealing-keys";
@@ -73,6 +75,7 @@ export class SiteApps implements AppsLink {
   readonly #controller: AppController;
   readonly #refreshing: Task;
   #onChanged: () => void = () => undefined;
+  #listing: Promise<readonly AppSummary[]> | null = null;
   #input: AppsInput | null = null;
   #catalog: Catalog | null = null;
   #artifactKeys: readonly KeyObject[] = [];
@@ -122,10 +125,16 @@ export class SiteApps implements AppsLink {
     return this.#downloads.presence;
   }
 
-  get running(): Readonly<Record<string, number>> {
-    return Object.fromEntries(
-      this.#apps.flatMap(({ name, state: { good } }) => (good ? [[name, good.release.number]] : [])),
-    );
+  get releases(): AppsLink["releases"] {
+    if (this.#catalog === null) return {};
+    const summaries = this.#apps.map((app) => [app.name, this.#summarize(app)] as const);
+    const byApp = (field: "running" | "failing") =>
+      summaries.flatMap(([name, { [field]: release }]) => (release ? [[name, release] as const] : []));
+    const failing = byApp("failing");
+    return {
+      apps: Object.fromEntries(byApp("running")),
+      ...(failing.length > 0 && { failing: Object.fromEntries(failing) }),
+    };
   }
 
   get problems(): readonly Problem[] {
@@ -167,6 +176,62 @@ export class SiteApps implements AppsLink {
         }
         return [name, signed.bytes];
       }),
+    );
+  }
+
+  list(): Promise<readonly AppSummary[]> {
+    // Concurrent callers share the requests to Kubernetes.
+    this.#listing ??= this.#list().finally(() => {
+      this.#listing = null;
+    });
+    return this.#listing;
+  }
+
+  #list(): Promise<readonly AppSummary[]> {
+    const client = this.#options.kubernetes()?.client;
+    return Promise.all(
+      this.#present.map(
+        async ([
+          {
+            name,
+            entry,
+            state: { incident },
+          },
+          { state, wanted, running, reason = null },
+        ]) => ({
+          ...{ name, state, wanted, running, reason },
+          pods: client ? await countPods(client, entry.namespace).catch(() => null) : null,
+          lastFailure: incident && {
+            atMs: incident.atMs,
+            release: incident.release,
+            reason: incident.reason,
+          },
+        }),
+      ),
+    );
+  }
+
+  evidenceOf(app: string): string | null {
+    return this.#apps.find(({ name }) => name === app)?.state.incident?.evidence ?? null;
+  }
+
+  namespaceOf(app: string): string | null {
+    return this.#apps.find(({ name }) => name === app)?.entry.namespace ?? null;
+  }
+
+  metrics(text: MetricsText): void {
+    const apps = this.#present;
+    // Labels: app, state
+    text.gauge(
+      "trivet_app_info",
+      "Always 1. The state is as in `trivet app status`.",
+      apps.map(([{ name: app }, { state }]) => [{ app, state }, 1]),
+    );
+    // Labels: app
+    text.gauge(
+      "trivet_app_release",
+      "The number of the app's last release that has become ready.",
+      apps.map(([{ name: app }, { running }]) => [{ app }, running]),
     );
   }
 
@@ -318,6 +383,12 @@ export class SiteApps implements AppsLink {
     } catch (reason) {
       logger.log(isTrivetError(reason) ? "debug" : "error", "Cannot delete old releases yet.", { reason });
     }
+  }
+
+  /** The apps that the site has or should have. */
+  get #present() {
+    const all = this.#apps.map((app) => [app, this.#summarize(app)] as const);
+    return all.filter(([, { state }]) => state !== "absent");
   }
 
   #summarize(app: SiteApp): ReturnType<typeof summarize> {

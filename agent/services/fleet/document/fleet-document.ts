@@ -237,6 +237,18 @@ const NEXT_BROKER = v.pipe(
 );
 export type NextBroker = Parsed<typeof NEXT_BROKER>;
 
+/** The steps of a rollout. The sites ignore them: they let head office show how far it has come. */
+export const ROLLOUT_PLAN = object({
+  /** See `RolloutStep`. */
+  steps: v.pipe(
+    v.array(object({ label: v.string(), for: v.array(record(v.string(), v.unknown())) })),
+    v.maxLength(101),
+  ),
+  /** The index of the step that the document is, or null for the undo. */
+  current: v.nullable(integer(0)),
+});
+export type RolloutPlan = Parsed<typeof ROLLOUT_PLAN>;
+
 /** A document that the operator publishes for the whole fleet or for one site. */
 export const FLEET_DOCUMENT = v.pipe(
   object({
@@ -285,6 +297,7 @@ export const FLEET_DOCUMENT = v.pipe(
         file: v.string(),
         /** The start and end of the slice of `rules` that the operator has written. The rollout has added the others. */
         ownRules: v.tuple([integer(0), integer(0)]),
+        plan: ROLLOUT_PLAN,
       }),
     ),
   }),

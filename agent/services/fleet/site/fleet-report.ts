@@ -116,7 +116,7 @@ export function buildReport(input: {
   readonly changes: readonly Problem[];
   /** Null if the site has never been asked to install anything. */
   readonly updates: SoftwareReport | null;
-  readonly apps?: FleetReport["apps"];
+  readonly apps?: Pick<FleetReport, "apps" | "failing"> | undefined;
 }): FleetReport {
   const { site, atS: at, etag, trusts, documents, health, updates } = input;
   const { voters, tolerates, agent, statuses } = health;
@@ -157,7 +157,7 @@ export function buildReport(input: {
     agent,
     software: updates?.software ?? {},
     ...(updates?.patchedAt && { patchedAt: updates.patchedAt }),
-    ...(input.apps && { apps: input.apps }),
+    ...input.apps,
     architectures: [...new Set(all.flatMap((status) => status?.architecture ?? []))].sort(),
     failed,
     ...highest(all, "backupAt"),

@@ -4,7 +4,10 @@ import type { AgentStatus } from "../../../core/status/agent-status.ts";
 import type { Problem } from "../../../core/status/problems.ts";
 import type { Service, ServiceRoute } from "../../../core/status/service.ts";
 import type { Scope } from "../../../platform/async/scope.ts";
+import type { MetricsText } from "../../../platform/text/metrics-text.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import type { AppsLink } from "./apps-link.ts";
+import type { Enrolment } from "./enrolment.ts";
 import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_OBJECTS } from "./fleet-objects.ts";
 import type { NodeFleetStatus, SiteView } from "./fleet-report.ts";
 import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
@@ -22,6 +25,19 @@ interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names"> 
 export class FleetService implements Service {
   readonly routes: readonly ServiceRoute[] = [
     { path: "/fleet", roles: { GET: "monitor" }, handle: () => ({ report: this.status() }) },
+    {
+      path: "/apps",
+      roles: { GET: "monitor" },
+      handle: async () => ({ apps: (await this.apps?.list()) ?? [] }),
+    },
+    // Log lines may contain secrets, so they need a higher role.
+    {
+      path: "/apps/evidence",
+      roles: { GET: "reader" },
+      handle: (_body, parameters) => ({
+        evidence: this.apps?.evidenceOf(parameters.text("app") ?? "") ?? null,
+      }),
+    },
     {
       path: "/fleet/join",
       roles: { POST: "admin" },
@@ -61,9 +77,18 @@ export class FleetService implements Service {
     return this.#site?.sentTopics ?? [];
   }
 
-  /** The proxy through which the site reaches its broker, or null. */
-  get proxy(): string | null {
-    return this.#site?.proxy ?? null;
+  /** Null unless the site belongs to a fleet. */
+  get enrolment(): Enrolment | null {
+    return this.#site?.enrolment ?? null;
+  }
+
+  /** Null until the fleet has apps. */
+  get apps(): AppsLink | null {
+    return this.#site?.apps ?? null;
+  }
+
+  metrics(text: MetricsText): void {
+    this.apps?.metrics(text);
   }
 
   presence(): NodeFleetStatus | null {

@@ -155,8 +155,8 @@ export class FleetSite {
     return this.#known !== null;
   }
 
-  get proxy(): string | null {
-    return this.#known?.enrolment.proxy ?? null;
+  get enrolment(): Enrolment | null {
+    return this.#known?.enrolment ?? null;
   }
 
   /** The status for this node's presence, or null if the node has not loaded an enrolment. */
@@ -225,7 +225,7 @@ export class FleetSite {
       health,
       changes: [...updates.problems(), ...this.problems],
       updates: updates.status(),
-      apps: this.apps?.running,
+      apps: this.apps?.releases,
     });
   }
 

@@ -74,8 +74,10 @@ const REPORT = object({
   failed: COUNT,
   /** The installed version of each piece of software, by name: for example `0.4`, or `0.3, 0.4` while the boxes have different versions. */
   software: byName(WORD),
-  /** The number of the release that each app runs. Left out if the fleet has no apps. */
+  /** The number of the release that each app runs. Left out if the fleet has no apps, and until an agent has read their state. */
   apps: v.exactOptional(byName(COUNT)),
+  /** See `AppReport.failing`. Left out if no app has such a release. */
+  failing: v.exactOptional(byName(COUNT)),
   /** Those of the reachable boxes, as Debian names them. */
   architectures: v.exactOptional(v.pipe(v.array(WORD), v.maxLength(BOXES_MAX))),
   /**

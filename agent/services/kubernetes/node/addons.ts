@@ -108,6 +108,8 @@ export type AddonsStatus = Pick<LocalAddons, "working" | "problems">;
 
 /** The state of the add-ons on this box. */
 export class LocalAddons {
+  /** True if the program `addons` has responded to the last check. */
+  isRunning = false;
   /** The add-ons that the program `addons` reports as working. */
   working: readonly string[] = [];
   /** One message for each object that the program cannot serve. */
@@ -131,7 +133,8 @@ export class LocalAddons {
   reconcile(enabled: readonly string[], inProgram: readonly string[]): void {
     const { reconciler } = this.#options;
     const hasIngress = enabled.includes("ingress");
-    this.isSteady = this.working.join() === inProgram.join() && this.hasIngressAddress === hasIngress;
+    this.isSteady =
+      this.isRunning && this.working.join() === inProgram.join() && this.hasIngressAddress === hasIngress;
     reconciler.ensure(
       "check the add-ons",
       enabled,
@@ -157,6 +160,7 @@ export class LocalAddons {
     const response = client.open({ port: PORTS.addons, path: "/status" });
     // A failure needs no report of its own: the status lists each add-on that does not work.
     const status: AddonsStatus | null = await response.then(text).then(JSON.parse, () => null);
+    this.isRunning = status !== null;
     this.working = status?.working ?? [];
     this.problems = status?.problems ?? [];
     const service = hasIngress

@@ -44,6 +44,7 @@ import type { KubeClient } from "./kube-client.ts";
 import { findListeningPorts } from "./listening-ports.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { serveVolumeDeletion } from "./local-path.ts";
+import { MetricsExport, type MetricsSources } from "./metrics-export.ts";
 import { deletePods, drain } from "./move-pods.ts";
 import { findIgnoredRanges, findOverlaps, wantedRanges } from "./ranges.ts";
 import { reconcileCluster, SQL_NAMES } from "./reconcile-cluster.ts";
@@ -64,7 +65,7 @@ import {
 import { routesOf } from "./routes.ts";
 import { SecretKeys } from "./secret-keys.ts";
 
-interface KubernetesBoxOptions extends Context {
+interface KubernetesBoxOptions extends Context, MetricsSources {
   readonly nodeId: string;
   readonly settings: Settings;
   readonly identity: { readonly privateKey: KeyObject };
@@ -121,6 +122,7 @@ export class KubernetesBox implements Service {
   readonly #rosters: ObjectMirror<Roster>;
   readonly #members: ObjectMirror<true>;
   readonly #images: ImageShare;
+  readonly #metrics: MetricsExport;
   readonly #rounds: Task;
   /** The bridge addresses that have an SQL listener. Old listeners are never closed, but the address changes only if the box rejoins. */
   readonly #sqlAddresses = new Set<string>();
@@ -154,6 +156,7 @@ export class KubernetesBox implements Service {
     this.#secretKeys = new SecretKeys(loop);
     this.routes = routesOf(options, this.#secretKeys);
     this.#images = new ImageShare(loop);
+    this.#metrics = new MetricsExport(loop);
     scope.defer(options.bus.onPeer(onChange));
     scope.defer(serveVolumeDeletion(options.bus));
     scope.defer(() => this.#local?.client.close());
@@ -177,6 +180,10 @@ export class KubernetesBox implements Service {
       ...(this.#local?.addons.disabled ?? []),
       ...this.#secretKeys.problems(roster),
     ];
+  }
+
+  nodeProblems(node: string): readonly Problem[] {
+    return this.#metrics.findProblems(node);
   }
 
   #assess(): ReturnType<typeof assessKubernetes> {
@@ -205,6 +212,12 @@ export class KubernetesBox implements Service {
 
   metrics(text: MetricsText): void {
     addMetrics(text, this.#state, this.status());
+    // Labels: namespace, pod, container
+    text.counter(
+      "kube_pod_container_status_restarts_total",
+      "Restarts of each container on this box. The name is that of kube-state-metrics.",
+      this.#local?.pods?.flatMap(({ restarts }) => restarts) ?? [],
+    );
   }
 
   /**
@@ -338,7 +351,7 @@ export class KubernetesBox implements Service {
     const spared = this.pods?.spared ?? null;
     if (!isDeepStrictEqual(spared, this.#spared)) failover.renewSoon();
     this.#spared = spared;
-    const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
+    const state = this.#local?.stateWith(hasControllers, this.#metrics.isRunning) ?? NOTHING_RUNS;
     const problems = [
       ...this.#overlaps,
       ...this.#skew,
@@ -445,6 +458,7 @@ export class KubernetesBox implements Service {
       hosts: settings.dnsHosts,
       apiNames: settings.kubernetesNames,
       addons: PROGRAM_ADDONS.filter((name) => addons.includes(name)),
+      metrics: this.#metrics.reconcile(),
       hasApiServed: this.#local?.hasServed ?? false,
       siteAddress: settings.siteAddress?.address ?? null,
       reservedPorts: reservedPorts(Object.values(roster.boxes)),

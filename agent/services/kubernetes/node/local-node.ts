@@ -5,6 +5,7 @@ import type { Problem } from "../../../core/status/problems.ts";
 import { responseTo } from "../../../platform/async/http-response.ts";
 import { unlessMissing } from "../../../platform/files/directory.ts";
 import { findMount } from "../../../platform/files/system-files.ts";
+import type { Sample } from "../../../platform/text/metrics-text.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { KubernetesAuthority } from "../authority.ts";
 import { CONTROLLERS, KUBELET_DIRECTORY, PORTS, PROGRAMS, type ProgramName } from "../box-layout.ts";
@@ -80,6 +81,8 @@ interface LocalPod {
   readonly awaited: readonly string[];
   /** The add-on that the pod belongs to, if the pod is ready. */
   readonly addon: string | undefined;
+  /** How often each container has been restarted. */
+  readonly restarts: readonly Sample[];
 }
 
 /** The state of Kubernetes on this box, as reported by its programs. An instance lasts until the programs are restarted. */
@@ -168,11 +171,12 @@ export class LocalNode {
     await this.client.request("GET", fresh);
   }
 
-  stateWith(hasControllers: boolean): BoxState {
+  stateWith(hasControllers: boolean, sendsMetrics: boolean): BoxState {
     const isNodeReady = this.#unreadyReason === null;
     const running = PROGRAMS.filter((name) => {
       if (this.#crashLoops.has(name)) return false;
-      if (name === "addons") return this.addons.working.length > 0;
+      if (name === "addons") return this.addons.isRunning;
+      if (name === "vmagent") return sendsMetrics;
       if (name === "containerd") return isNodeReady && this.#health.isRunning("kubelet");
       return expectedPrograms(hasControllers).includes(name) && this.#health.isRunning(name);
     });
@@ -322,6 +326,10 @@ function toLocalPod(pod: Pod): LocalPod {
     images,
     awaited,
     addon,
+    restarts: containerStatuses.map(({ name: container, restartCount = 0 }) => [
+      { namespace: pod.metadata.namespace ?? "", pod: pod.metadata.name, container },
+      restartCount,
+    ]),
   };
 }
 
@@ -329,8 +337,8 @@ function expectedPrograms(hasControllers: boolean): readonly CheckedProgram[] {
   return hasControllers ? [...WORKERS, ...CONTROLLERS] : WORKERS;
 }
 
-/** containerd needs no check of its own, because the Node is ready only while containerd works. `LocalAddons` checks the add-ons. */
-type CheckedProgram = Exclude<ProgramName, "containerd" | "addons">;
+/** containerd needs no check of its own, because the Node is ready only while containerd works. `LocalAddons` and `MetricsExport` check the rest. */
+type CheckedProgram = Exclude<ProgramName, "containerd" | "addons" | "vmagent">;
 
 const CHECKS: Readonly<Record<CheckedProgram, { port: number; path: string; isTls: boolean }>> = {
   "kube-apiserver": { port: PORTS.api, path: "/readyz", isTls: true },

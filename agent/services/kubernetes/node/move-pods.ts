@@ -41,6 +41,7 @@ export interface Pod extends KubeObject {
       readonly message?: string;
     }[];
     readonly containerStatuses?: readonly {
+      readonly name: string;
       readonly image: string;
       readonly imageID: string;
       readonly restartCount?: number;

@@ -119,8 +119,13 @@ export const SQL_NAMES = ["", ".svc", ".svc.cluster.local"].map((end) => `sql.${
 
 /** Returns the RBAC objects and Trivet's namespace. */
 function baseObjects(): readonly Manifest[] {
+  const watching = (...resources: readonly string[]) => ({
+    apiGroups: [""],
+    resources,
+    verbs: ["list", "watch"],
+  });
   const rules = [
-    { apiGroups: [""], resources: ["endpoints", "services", "namespaces"], verbs: ["list", "watch"] },
+    watching("endpoints", "services", "namespaces"),
     { apiGroups: ["discovery.k8s.io"], resources: ["endpointslices"], verbs: ["list", "watch"] },
   ];
   return [
@@ -135,6 +140,13 @@ function baseObjects(): readonly Manifest[] {
     binding("system:kubelet-api-admin", "User", "kube-apiserver-kubelet-client"),
     { ...head(`${RBAC}/v1`, "ClusterRole", "trivet:coredns"), rules },
     binding("trivet:coredns", "User", "coredns"),
+    { ...head(`${RBAC}/v1`, "ClusterRole", "trivet:event-recorder"), rules: [watching("events", "pods")] },
+    binding("trivet:event-recorder", "User", "trivet:addons"),
+    {
+      ...head(`${RBAC}/v1`, "ClusterRole", "trivet:vmagent"),
+      rules: [watching("pods"), { apiGroups: [""], resources: ["nodes/metrics"], verbs: ["get"] }],
+    },
+    binding("trivet:vmagent", "User", "trivet:vmagent"),
     head("v1", "Namespace", NAMESPACE),
   ];
 }

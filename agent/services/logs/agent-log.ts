@@ -1,0 +1,61 @@
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { readFile } from "node:fs/promises";
+import { createInterface } from "node:readline";
+import { text } from "node:stream/consumers";
+import { parseJsonObject } from "../../platform/encoding/codec.ts";
+import { type LoggedLine, levelOfPriority } from "../../platform/logger.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { type FoundLines, type LogLine, type LogQuery, LogSearch } from "./log-search.ts";
+
+const BATCH_LINES = 200;
+
+/**
+ * Searches this agent's log. `recent` holds the lines since its start, or is null if they go to the journal. That also has the earlier runs,
+ * and what systemd says about their ends. Rejects with `command-failed` or `bad-parameter`.
+ */
+export async function searchAgentLog(
+  recent: readonly LoggedLine[] | null,
+  query: LogQuery,
+  signal: AbortSignal,
+): Promise<FoundLines> {
+  const search = new LogSearch(query);
+  if (recent === null) await searchJournal(search, query, signal);
+  else search.add(recent.map(({ atMs, level, text }) => ({ atMs, source: level, text })));
+  return search.result;
+}
+
+async function searchJournal(search: LogSearch, { afterMs, untilMs }: LogQuery, signal: AbortSignal) {
+  const unit = (await readFile("/proc/self/cgroup", "utf8")).match(/[^/\n]+\.service\b/g)?.at(-1);
+  const range = [`--since=@${Math.floor(afterMs / 1_000)}`, `--until=@${Math.ceil((untilMs + 1) / 1_000)}`];
+  const format = ["--reverse", "--all", "--output=json", "--output-fields=MESSAGE,PRIORITY"];
+  const child = spawn("journalctl", [`--unit=${unit ?? "trivet"}`, ...range, ...format], { signal });
+  const failure = Promise.all([once(child, "close"), text(child.stderr)]).then(
+    ([[code], message]) => (code === 0 ? null : message.trim()),
+    (error: Error) => (signal.aborted ? "the search takes too long. Narrow it with --since" : error.message),
+  );
+  try {
+    let batch: LogLine[] = [];
+    for await (const entry of createInterface({ input: child.stdout })) {
+      if (batch.unshift(parseEntry(entry)) < BATCH_LINES) continue;
+      search.add(batch);
+      if (batch.every(({ atMs }) => atMs <= search.floorMs)) return;
+      batch = [];
+    }
+    search.add(batch);
+    const reason = await failure;
+    if (reason !== null) throw new TrivetError("command-failed", `Cannot read the journal: ${reason}`);
+  } finally {
+    child.kill();
+  }
+}
+
+/** See https://systemd.io/JOURNAL_EXPORT_FORMATS/. A message that is not printable comes as a list of bytes. */
+function parseEntry(json: string): LogLine {
+  const { __REALTIME_TIMESTAMP: micros, PRIORITY: priority, MESSAGE: message } = parseJsonObject(json) ?? {};
+  return {
+    atMs: Math.floor(Number(micros) / 1_000),
+    source: levelOfPriority(Number(priority)),
+    text: Array.isArray(message) ? Buffer.from(message).toString() : String(message),
+  };
+}
