@@ -53,7 +53,7 @@ function Failure({ app, site, failure: { atMs, release, reason } }: FailureProps
       .then(({ evidence, error }) => setEvidence(evidence ?? error ?? null))
       .catch(() => setEvidence("Cannot load the log lines. Reload the page."));
   }, [app]);
-  const since = `${new Date(atMs - 600_000).toISOString().slice(0, 16)}Z`;
+  const until = new Date(atMs).toISOString();
   return (
     <details open={Date.now() - atMs < OPEN_MS}>
       <summary>
@@ -61,7 +61,7 @@ function Failure({ app, site, failure: { atMs, release, reason } }: FailureProps
       </summary>
       {evidence !== null && <pre>{evidence}</pre>}
       <small class="soft">
-        For more, run <code>{`trivet app logs ${app} --site ${site} --since ${since}`}</code>
+        For more, run <code>{`trivet app logs ${app} --site ${site} --until ${until}`}</code>
       </small>
     </details>
   );

@@ -7,6 +7,7 @@ import {
   printResult,
   UsageError,
 } from "../../cli/command.ts";
+import { UNIT_MS } from "../../core/config/duration.ts";
 import { count } from "../../platform/text/count.ts";
 import { drawTable, LiveScreen } from "../../platform/text/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -20,6 +21,7 @@ import { withApp, withSession } from "./session.ts";
 /** A site's state, worst first. A site is `behind` until it has the published document. */
 const STATES = [...APP_STATES.slice(0, 2), "behind", "unknown", ...APP_STATES.slice(2)] as const;
 const [ROWS_MAX, CAUSES_MAX, HISTORY_MAX] = [20, 8, 100];
+const [PAST_MAX, PAST_MS] = [3, 7 * UNIT_MS.d];
 const BAR_WIDTH = 30;
 const WATCH_MS = 2_000;
 
@@ -126,6 +128,7 @@ function formatStatus(result: Awaited<ReturnType<typeof readStatus>>): readonly 
     [`${app}, release ${release}, at ${count(sites.length, "site")}: ${tally(sites)}.`],
     ...(sites.length > 1 ? overview : []),
     rollout ? formatRollout(rollout) : [],
+    formatPastFailures(app, sites),
     [
       ...drawTable(["SITE", "STATE", "RELEASE", "PROBLEM"], rows),
       ...(sites.length > rows.length ? [`and ${sites.length - rows.length} more: see --json`] : []),
@@ -135,6 +138,25 @@ function formatStatus(result: Awaited<ReturnType<typeof readStatus>>): readonly 
   return blocks
     .filter((lines) => lines.length > 0)
     .flatMap((lines, nth) => (nth > 0 ? ["", ...lines] : lines));
+}
+
+/** Lists the latest failures that are over, while their logs are still kept. */
+function formatPastFailures(app: string, sites: Rated): readonly string[] {
+  const past = sites
+    .flatMap(({ site, reason, lastFailure }) =>
+      lastFailure && lastFailure.reason !== reason ? { site, ...lastFailure } : [],
+    )
+    .filter(({ atMs }) => atMs > Date.now() - PAST_MS)
+    .sort((one, other) => other.atMs - one.atMs);
+  if (past[0] === undefined) return [];
+  const timeOf = ({ atMs }: (typeof past)[number]) => formatTime(Math.ceil(atMs / 1_000));
+  return [
+    `Earlier failures, at ${count(past.length, "site")}:`,
+    ...past
+      .slice(0, PAST_MAX)
+      .map((each) => `  ${timeOf(each)} ${each.site}, release ${each.release}: ${each.reason}`),
+    `To see why, run: trivet app logs ${app} --site ${past[0].site} --until ${timeOf(past[0])} --tail 30`,
+  ];
 }
 
 function formatRollout({ title, isUndone, steps }: RolloutView): readonly string[] {
@@ -183,7 +205,7 @@ export function history(args: ParsedArguments): Promise<void> {
 async function rateSites(app: PublishedApp) {
   const { fleet, key } = app.session.shipper;
   const rated = Array.from(await app.sites(), ([site, { isOnline, report }]) => {
-    const { wanted = null, running = null, failing = null, refusal } = report ?? {};
+    const { wanted = null, running = null, failing = null, lastFailure = null, refusal } = report ?? {};
     const isBehind = report !== null && (report.seen ?? 0) < app.document.version;
     const isTroubled = report?.state === "failed" || report?.state === "unhealthy";
     const state: (typeof STATES)[number] = isBehind && !isTroubled ? "behind" : (report?.state ?? "unknown");
@@ -196,6 +218,7 @@ async function rateSites(app: PublishedApp) {
       running,
       failing,
       reason,
+      lastFailure,
       evidence: report?.evidence ? readEvidence(report, fleet.fleet, key) : null,
     };
   });

@@ -59,6 +59,9 @@ t.test("the desk finds out why an app has failed", async (t) => {
       stdout: `Z 0421 ${home.name} ${pod}/till FATAL`,
       stderr: /^trivet: 0007: .*offline/,
     });
+    const status = await office.until("app status till", /^0421 +ready/m);
+    t.match(status, /Earlier failures, at 1 site:\n.* 0421, release 1: .*till crashes/);
+    t.match(await ana.run(/run: trivet (.*)/.exec(status)?.[1] ?? ""), REASON, "status names the command");
     t.match(await ana.try("app logs tlil --site 0421"), { code: 1, stderr: "This site has no app tlil" });
   });
 

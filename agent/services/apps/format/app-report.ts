@@ -7,6 +7,7 @@ import { decryptWith, encryptFor } from "../../../platform/crypto/wrapped-key.ts
 import { TrivetError, unlessInvalid } from "../../../platform/trivet-error.ts";
 import { ARCHITECTURES } from "../../fleet/artifact-policy.ts";
 import { idOfKey, openJson, signJson } from "../../fleet/signature.ts";
+import { TIME } from "../../fleet/tunnel/grant.ts";
 import { APP_NAME } from "./catalog.ts";
 
 export const [REASON_LENGTH_MAX, EVIDENCE_LENGTH_MAX] = [300, 4_000];
@@ -33,6 +34,8 @@ const APP_REPORT = object({
   /** `failed` means that the site has given up on the wanted release, and `unhealthy` that this release has broken since it was ready. */
   state: v.picklist(APP_STATES),
   reason: v.exactOptional(REASON),
+  /** It stays when the app has recovered. `atMs` is the Unix time at which the site noticed it. */
+  lastFailure: v.exactOptional(object({ atMs: TIME, release: integer(1), reason: REASON })),
   /** True if a box that is down may be the cause. */
   isExcused: v.exactOptional(v.boolean()),
   /** Events and log lines, which may contain secrets. They are encrypted for each key that may ship the app, and listed by its id. */

@@ -5,14 +5,22 @@ import { type AppState, isSameRevision, type Trouble } from "./app-state.ts";
 
 type Summary = Pick<
   PlainAppReport,
-  "wanted" | "running" | "failing" | "state" | "reason" | "evidence" | "isExcused"
+  "wanted" | "running" | "failing" | "lastFailure" | "state" | "reason" | "evidence" | "isExcused"
 >;
 
 /** Says how far the site has got with an app. `obstacle` is why a box cannot fetch the wanted release, or null. */
 export function summarize({ wanted, state }: SiteApp, obstacle: string | null): Summary {
-  const { good, trouble, failure, wait, objects } = state;
+  const { good, trouble, failure, wait, objects, incident } = state;
   const [running, failing] = [good?.release.number ?? null, findFailing(state)];
-  const numbers = { wanted: wanted?.release.number ?? null, running, ...(failing && { failing }) };
+  const lastFailure = incident && {
+    ...{ atMs: incident.atMs, release: incident.release },
+    reason: incident.reason.slice(0, REASON_LENGTH_MAX),
+  };
+  const numbers = {
+    ...{ wanted: wanted?.release.number ?? null, running },
+    ...(failing && { failing }),
+    ...(lastFailure && { lastFailure }),
+  };
   const because = (kind: Summary["state"], { reason, evidence, isExcused }: Trouble): Summary => ({
     ...numbers,
     state: kind,

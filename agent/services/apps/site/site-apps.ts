@@ -191,21 +191,9 @@ export class SiteApps implements AppsLink {
     const client = this.#options.kubernetes()?.client;
     return Promise.all(
       this.#present.map(
-        async ([
-          {
-            name,
-            entry,
-            state: { incident },
-          },
-          { state, wanted, running, reason = null },
-        ]) => ({
-          ...{ name, state, wanted, running, reason },
+        async ([{ name, entry }, { state, wanted, running, reason = null, lastFailure = null }]) => ({
+          ...{ name, state, wanted, running, reason, lastFailure },
           pods: client ? await countPods(client, entry.namespace).catch(() => null) : null,
-          lastFailure: incident && {
-            atMs: incident.atMs,
-            release: incident.release,
-            reason: incident.reason,
-          },
         }),
       ),
     );
