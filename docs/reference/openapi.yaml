@@ -1437,7 +1437,7 @@ paths:
             type: string
         - name: grep
           in: query
-          description: A regular expression. Case matters only if it has a capital letter.
+          description: A Perl-compatible regular expression. Case matters only if it has a capital letter.
           schema:
             type: string
         - name: tail
@@ -2323,7 +2323,7 @@ paths:
                             - 'null'
                           properties:
                             atMs:
-                              description: The Unix time in milliseconds at which the site noticed it.
+                              description: A Unix time in milliseconds just after it began.
                               type: integer
                             release:
                               description: The release that has failed.
@@ -4248,7 +4248,7 @@ components:
                 description: '`POD/CONTAINER`, `event/KIND/NAME`, or the level of an agent''s line.'
                 type: string
               text:
-                description: The line, cut to 4,000 characters.
+                description: The line. One of more than 16 KiB comes in several pieces.
                 type: string
             required:
               - atMs

@@ -1,11 +1,11 @@
-import { createInterface } from "node:readline";
 import * as v from "valibot";
 import { parseDuration } from "../../core/config/duration.ts";
 import { integer, object, parse } from "../../core/config/schema.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
+import { splitLines } from "../../platform/async/split-lines.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { compilePattern, mergeLines, TAIL_DEFAULT, TAIL_MAX } from "../../services/logs/log-search.ts";
+import { mergeLines, TAIL_DEFAULT, TAIL_MAX } from "../../services/logs/log-search.ts";
 import { HEARTBEAT_MS, type LogBatch, SEARCH_MS } from "../../services/logs/site-logs.ts";
 import { errorFromResponse, firstApi, getApi, readResponse, sendRequest } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, ONE_API_FLAG, resolveApis } from "../api-flags.ts";
@@ -139,7 +139,7 @@ function print(args: ParsedArguments, { lines, isCut }: { lines: readonly Line[]
   );
 }
 
-/** Throws a `UsageError` or `bad-parameter` if a flag is invalid, so that no site is asked in vain. */
+/** Throws a `UsageError` if a flag is invalid, so that no site is asked in vain. */
 function toQuery(args: ParsedArguments): URLSearchParams {
   const query = new URLSearchParams(args.operand ? { app: args.operand } : {});
   for (const name of ["since", "until"]) {
@@ -154,7 +154,7 @@ function toQuery(args: ParsedArguments): URLSearchParams {
     query.set(name, time);
   }
   const [grep, tail] = [args.text("grep"), args.text("tail")];
-  if (grep !== undefined && compilePattern(grep)) query.set("grep", grep);
+  if (grep !== undefined) query.set("grep", grep);
   if (tail !== undefined) {
     if (!/^[1-9]\d*$/.test(tail) || Number(tail) > TAIL_MAX)
       throw new UsageError(`--tail must be a number from 1 to ${TAIL_MAX}`);
@@ -180,14 +180,7 @@ async function* follow(apis: readonly ApiAddress[], path: string): AsyncGenerato
       if (incoming.statusCode !== 200) throw errorFromResponse(await readResponse(api, incoming));
       return [api.url, incoming] as const;
     });
-    const lines = createInterface({ input });
-    let pendingBytes = 0;
-    input.on("data", ({ length }) => {
-      pendingBytes += length;
-      if (pendingBytes > BATCH_BYTES_MAX) silence.abort();
-    });
-    for await (const text of lines) {
-      pendingBytes = 0;
+    for await (const text of splitLines(input, BATCH_BYTES_MAX)) {
       timer.refresh();
       yield parseBatch({ api, text });
     }
@@ -195,7 +188,6 @@ async function* follow(apis: readonly ApiAddress[], path: string): AsyncGenerato
     if (isTrivetError(error)) throw error;
   } finally {
     clearTimeout(timer);
-    silence.abort();
   }
   throw new TrivetError("unreachable", "The connection has ended. Run the command again, with --since.");
 }

@@ -155,7 +155,7 @@ function formatPastFailures(app: string, sites: Rated): readonly string[] {
     ...past
       .slice(0, PAST_MAX)
       .map((each) => `  ${timeOf(each)} ${each.site}, release ${each.release}: ${each.reason}`),
-    `To see why, run: trivet app logs ${app} --site ${past[0].site} --until ${timeOf(past[0])} --tail 30`,
+    `To see why, run: trivet app logs ${app} --site ${past[0].site} --until ${timeOf(past[0])} --tail 200`,
   ];
 }
 

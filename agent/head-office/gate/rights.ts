@@ -59,7 +59,9 @@ export function loginOf({
   authorization = "",
 }: IncomingMessage["headers"]): Record<"user" | "password", string> {
   const login = Buffer.from(authorization.replace(/^Basic /, ""), "base64").toString();
-  const [, user = "", password = ""] = /^([^:]*):(.*)$/.exec(login) ?? [];
+  // nginx limits the rate of each header, so a login must have only one spelling.
+  const isCanonical = authorization === `Basic ${Buffer.from(login).toString("base64")}`;
+  const [, user = "", password = ""] = (isCanonical && /^([^:]*):(.*)$/.exec(login)) || [];
   return { user, password };
 }
 

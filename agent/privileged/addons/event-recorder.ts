@@ -1,18 +1,16 @@
 import { appendFileSync, mkdirSync } from "node:fs";
-import { readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { LRUCache } from "lru-cache";
-import { unlessMissing } from "../../platform/files/directory.ts";
 import { RateLimiter } from "../../platform/limits/rate-limiter.ts";
 import { KubeMirror, type KubeObject } from "../../services/kubernetes/node/kube-client.ts";
 import { EVENT_SOURCE, type LogLine } from "../../services/logs/log-search.ts";
-import { KEPT_LOGS, listKeptFiles } from "../kubernetes-host/kept-logs.ts";
+import { KEPT_LOGS, listKeptFiles, listNamespaces } from "../kubernetes-host/kept-logs.ts";
 import type { AddonContext } from "./addon.ts";
 
 /** It takes the place of a container's name in the names of the files. No container's name has a capital letter. */
 const EVENTS = "Events";
 const TEXT_LENGTH_MAX = 500;
-/** Each namespace may record this much, because an app can create events of its own. */
+/** Each namespace may record this many events, and as many exits, because an app can create events of its own. */
 const RATE = { burst: 100, intervalMs: 1_000 };
 const SEEN_MAX = 10_000;
 /** An exit that is noticed within this time is recorded as happening now. Its own time is in whole seconds, and precedes its last lines. */
@@ -50,7 +48,8 @@ interface Pod extends KubeObject {
  */
 export async function recordEvents(context: AddonContext): Promise<void> {
   const { clock, logger, name: box } = context;
-  const recordedMs = await findLastRecordMs();
+  // An unreadable directory must not end the program, which also enforces the NetworkPolicies. `keepLogs` reports it.
+  const recordedMs = await findLastRecordMs().catch(() => clock.wallMs());
   const seen = new LRUCache<string, true>({ max: SEEN_MAX });
   const limiter = new RateLimiter(clock, RATE);
   // A watch begins with a list, which repeats what it has delivered before.
@@ -61,7 +60,8 @@ export async function recordEvents(context: AddonContext): Promise<void> {
   };
   const record = ({ namespace = "" }: KubeObject["metadata"], line: LogLine): void => {
     try {
-      if (limiter.allows(namespace)) append(join(KEPT_LOGS, namespace), line, clock.wallMs());
+      const isAllowed = limiter.allows(`${namespace} ${line.source.startsWith(EVENT_SOURCE)}`);
+      if (isAllowed) append(join(KEPT_LOGS, namespace), line, clock.wallMs());
     } catch (reason) {
       logger.log("warn", "Cannot record an event.", { reason });
     }
@@ -124,7 +124,7 @@ function append(directory: string, { atMs, source, text }: LogLine, wallMs: numb
 /** Resolves with the Unix time in milliseconds at which an earlier run of this program last recorded anything, or 0. */
 async function findLastRecordMs(): Promise<number> {
   let lastMs = 0;
-  for (const namespace of (await unlessMissing(readdir(KEPT_LOGS))) ?? []) {
+  for (const namespace of await listNamespaces(KEPT_LOGS)) {
     const files = await listKeptFiles(join(KEPT_LOGS, namespace));
     lastMs = Math.max(lastMs, files?.findLast(({ container }) => container === EVENTS)?.modifiedMs ?? 0);
   }

@@ -1,13 +1,20 @@
 import { randomBytes } from "node:crypto";
 import { linkSync, mkdirSync, readdirSync, statSync, watch } from "node:fs";
-import { readdir, rm, statfs } from "node:fs/promises";
+import { rm, statfs, utimes } from "node:fs/promises";
 import { join } from "node:path";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import type { Context } from "../../platform/async/context.ts";
-import { systemErrorCode, unlessMissing } from "../../platform/files/directory.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import { KEPT_LOGS, type KeptFile, listKeptFiles } from "../kubernetes-host/kept-logs.ts";
+import {
+  KEPT_FILE_BYTES_MAX,
+  KEPT_LOGS,
+  type KeptFile,
+  listKeptFiles,
+  listNamespaces,
+} from "../kubernetes-host/kept-logs.ts";
 import { LOG_FILE_BYTES } from "../kubernetes-host/programs.ts";
+import { runTool } from "../kubernetes-host/run-tool.ts";
 
 const POD_LOGS = "/var/log/pods";
 /** The kubelet adds a symbolic link here whenever a container starts. Unlike the logs' own directories, it has no event for each line. */
@@ -100,10 +107,11 @@ function unlessGone<T>(use: () => T): T | undefined {
 /** Deletes the files that are too old, or exceed their app's limit or `totalBytesMax`. Those that the kubelet has too take no extra room. */
 export async function pruneLogs(directory: string, totalBytesMax: number, wallMs: number): Promise<void> {
   const apps: KeptFile[][][] = [];
-  for (const namespace of (await unlessMissing(readdir(directory))) ?? []) {
+  for (const namespace of await listNamespaces(directory)) {
     const containers = new Map<string, KeptFile[]>();
-    for (const file of (await listKeptFiles(join(directory, namespace))) ?? []) {
-      if (file.isLive) continue;
+    for (const found of (await listKeptFiles(join(directory, namespace))) ?? []) {
+      if (found.isLive) continue;
+      const file = await dropStart(found);
       if (file.modifiedMs < wallMs - KEPT_MS) await rm(file.path, { force: true });
       else if (containers.has(file.container)) containers.get(file.container)?.push(file);
       else containers.set(file.container, [file]);
@@ -112,6 +120,17 @@ export async function pruneLogs(directory: string, totalBytesMax: number, wallMs
   }
   for (const containers of apps) await shrink([containers], APP_BYTES_MAX);
   await shrink(apps, totalBytesMax);
+}
+
+/** Frees all but the end of a very large file, which says most about a crash. A hole takes no copy of the rest. */
+async function dropStart(file: KeptFile): Promise<KeptFile> {
+  const { path, size, bytes, modifiedMs } = file;
+  if (bytes <= KEPT_FILE_BYTES_MAX + FILE_BYTES_MIN) return file;
+  const hole = ["--punch-hole", `--length=${size - KEPT_FILE_BYTES_MAX}`, path];
+  // If the file system has no holes, the file counts in full.
+  if ((await runTool("fallocate", hole).catch(() => null)) === null) return file;
+  await utimes(path, new Date(modifiedMs), new Date(modifiedMs));
+  return { ...file, bytes: KEPT_FILE_BYTES_MAX };
 }
 
 /** Deletes the oldest file of the largest app's largest container until all fit. So a noisy one pushes out only its own lines. */

@@ -415,6 +415,8 @@ function vmagent({ name, metrics, certificates }: BoxSpec): Program {
       "memory.allowedBytes": "32MB",
       "promscrape.config": at("scrapes.json"),
       "promscrape.maxScrapeSize": "2MB",
+      // A pod is found once for each of its ports. vmagent scrapes it once, and would log that every 30 seconds.
+      "promscrape.suppressDuplicateScrapeTargetErrors": true,
       "remoteWrite.label": `site=${site}`,
       "remoteWrite.relabelConfig": at("sent.json"),
       // One request for all targets compresses better, and pays for the headers once.

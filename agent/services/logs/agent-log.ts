@@ -1,18 +1,19 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { readFile } from "node:fs/promises";
-import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
+import { splitLines } from "../../platform/async/split-lines.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { type LoggedLine, levelOfPriority } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type FoundLines, type LogLine, type LogQuery, LogSearch } from "./log-search.ts";
 
-const BATCH_LINES = 200;
+const BATCH_LINES = 2_000;
+const ENTRY_BYTES_MAX = 1024 * 1024;
 
 /**
  * Searches this agent's log. `recent` holds the lines since its start, or is null if they go to the journal. That also has the earlier runs,
- * and what systemd says about their ends. Rejects with `command-failed` or `bad-parameter`.
+ * and what systemd says about their ends. Rejects with `command-failed`, and as `grep` does.
  */
 export async function searchAgentLog(
   recent: readonly LoggedLine[] | null,
@@ -21,7 +22,11 @@ export async function searchAgentLog(
 ): Promise<FoundLines> {
   const search = new LogSearch(query);
   if (recent === null) await searchJournal(search, query, signal);
-  else search.add(recent.map(({ atMs, level, text }) => ({ atMs, source: level, text })));
+  else
+    await search.add(
+      recent.map(({ atMs, level, text }) => ({ atMs, source: level, text })),
+      signal,
+    );
   return search.result;
 }
 
@@ -32,17 +37,17 @@ async function searchJournal(search: LogSearch, { afterMs, untilMs }: LogQuery, 
   const child = spawn("journalctl", [`--unit=${unit ?? "trivet"}`, ...range, ...format], { signal });
   const failure = Promise.all([once(child, "close"), text(child.stderr)]).then(
     ([[code], message]) => (code === 0 ? null : message.trim()),
-    (error: Error) => (signal.aborted ? "the search takes too long. Narrow it with --since" : error.message),
+    (error: Error) => error.message,
   );
   try {
     let batch: LogLine[] = [];
-    for await (const entry of createInterface({ input: child.stdout })) {
+    for await (const entry of splitLines(child.stdout, ENTRY_BYTES_MAX)) {
       if (batch.unshift(parseEntry(entry)) < BATCH_LINES) continue;
-      search.add(batch);
+      await search.add(batch, signal);
       if (batch.every(({ atMs }) => atMs <= search.floorMs)) return;
       batch = [];
     }
-    search.add(batch);
+    await search.add(batch, signal);
     const reason = await failure;
     if (reason !== null) throw new TrivetError("command-failed", `Cannot read the journal: ${reason}`);
   } finally {

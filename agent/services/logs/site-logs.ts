@@ -1,25 +1,28 @@
 import { parseDuration } from "../../core/config/duration.ts";
 import type { RouteParameters } from "../../core/status/service.ts";
 import type { Context } from "../../platform/async/context.ts";
+import { Semaphore } from "../../platform/async/semaphore.ts";
 import { pauseAtMost } from "../../platform/clock.ts";
 import { Budget } from "../../platform/limits/budget.ts";
 import type { LoggedLine } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { NODE_NAME } from "../kubernetes/box-layout.ts";
 import { searchAgentLog } from "./agent-log.ts";
+import { grep } from "./grep.ts";
 import {
-  compilePattern,
   EVENT_SOURCE,
   type FoundLines,
   type LogLine,
   type LogQuery,
   mergeLines,
+  PATTERN_LENGTH_MAX,
   TAIL_DEFAULT,
   TAIL_MAX,
 } from "./log-search.ts";
 
 export const SEARCH_MS = 30_000;
-const POLL_MS = 1_000;
+/** A follower asks less often while a box fails, since that may be because the search is too expensive. */
+const POLL_MS = { usual: 1_000, failing: 10_000 };
 /** A follower stays this far behind, because an event or a container's exit is recorded a moment after its time. */
 const SETTLE_MS = 3_000;
 /** A follower misses lines from a box whose clock is further behind than this. */
@@ -57,28 +60,31 @@ interface Source {
  */
 export class SiteLogs {
   readonly #options: SiteLogsOptions;
-  readonly #searches = new Budget({ requestsMax: 8, bytesMax: 0 });
+  readonly #searches = new Budget({ requestsMax: 32, bytesMax: 0 });
+  /** A search of the agent's log starts programs, which share the agent's CPU and memory. */
+  readonly #ownSearches = new Semaphore(1);
 
   constructor(options: SiteLogsOptions) {
     this.#options = options;
   }
 
   async search(parameters: RouteParameters): Promise<LogBatch> {
-    const query = parseQuery(parameters, this.#options.clock.wallMs());
+    const query = await parseQuery(parameters, this.#options.clock.wallMs());
     return this.#searchAll(parameters.text("app"), query, new Map());
   }
 
   /** Yields what `search` would find, and then the new lines. */
   async *follow(parameters: RouteParameters, signal: AbortSignal): AsyncGenerator<LogBatch> {
     const { clock } = this.#options;
-    let query = parseQuery(parameters, clock.wallMs());
+    let query = await parseQuery(parameters, clock.wallMs());
     // The response must begin before the first search, which may be slow.
     yield { lines: [], isCut: false, missing: [] };
     const newestMs = new Map<string, number>();
     let [events, sentMs] = [new Set<string>(), clock.nowMs()];
-    for (; !signal.aborted; await pauseAtMost(clock, POLL_MS, signal)) {
+    for (let pollMs = 0; !signal.aborted; await pauseAtMost(clock, pollMs, signal)) {
       const untilMs = clock.wallMs() - SETTLE_MS;
       const batch = await this.#searchAll(parameters.text("app"), { ...query, untilMs }, newestMs);
+      pollMs = batch.missing.length > 0 ? POLL_MS.failing : POLL_MS.usual;
       // The lines that the first search has left out must not turn up later.
       if (batch.isCut) query = { ...query, afterMs: batch.lines[0]?.atMs ?? query.afterMs };
       query = { ...query, tail: TAIL_MAX };
@@ -98,9 +104,9 @@ export class SiteLogs {
         this.#sourcesOf(app).map(async ({ box, search }) => {
           const afterMs = Math.max(query.afterMs, newestMs.get(box) ?? 0);
           const found = await search({ ...query, afterMs }).catch((error: unknown) => {
-            if (app === undefined || isTrivetError(error, "bad-parameter")) throw error;
-            const isDown = isTrivetError(error, "no-route", "peer-down");
-            missing.push({ box, reason: isDown ? "it is unreachable" : messageOf(error) });
+            if (app === undefined) throw error;
+            const isDown = isTrivetError(error, "no-route", "peer-down", "request-timeout");
+            missing.push({ box, reason: isDown ? "it does not respond" : messageOf(error) });
             return undefined;
           });
           if (found === undefined) return [];
@@ -118,10 +124,11 @@ export class SiteLogs {
 
   #sourcesOf(app: string | undefined): readonly Source[] {
     const { nodeId: self, name, logLines, boxes, namespaceOf, searchPods } = this.#options;
-    if (app === undefined)
-      return [
-        { box: name, search: (query) => searchAgentLog(logLines, query, AbortSignal.timeout(SEARCH_MS)) },
-      ];
+    const searchOwn = (query: LogQuery): Promise<FoundLines> => {
+      const signal = AbortSignal.timeout(SEARCH_MS);
+      return this.#ownSearches.run(() => searchAgentLog(logLines, query, signal));
+    };
+    if (app === undefined) return [{ box: name, search: searchOwn }];
     const namespace = namespaceOf(app) ?? app;
     if (!NODE_NAME.test(namespace)) throw new TrivetError("bad-parameter", "That is not the name of an app.");
     return Array.from(new Map([...boxes(), [self, name]]), ([nodeId, box]) => ({
@@ -151,7 +158,7 @@ function eventKeyOf({ atMs, source, text }: LogLine): string | null {
   return source.startsWith(EVENT_SOURCE) ? `${atMs} ${source} ${text}` : null;
 }
 
-function parseQuery(parameters: RouteParameters, nowMs: number): LogQuery {
+async function parseQuery(parameters: RouteParameters, nowMs: number): Promise<LogQuery> {
   const timeOf = (name: string, text: string | undefined): number | undefined => {
     if (text === undefined) return undefined;
     const ms = /^\d{4}-/.test(text) ? Date.parse(text) : nowMs - (parseDuration(text) ?? Number.NaN);
@@ -161,10 +168,17 @@ function parseQuery(parameters: RouteParameters, nowMs: number): LogQuery {
       `${name} must be a duration such as 12h, or a time such as 2027-01-04T03:00Z.`,
     );
   };
-  const [grep, tail] = [parameters.text("grep") ?? "", parameters.integer("tail", 1) ?? TAIL_DEFAULT];
-  compilePattern(grep);
+  const [pattern, tail] = [parameters.text("grep") ?? "", parameters.integer("tail", 1) ?? TAIL_DEFAULT];
+  if (pattern.length > PATTERN_LENGTH_MAX)
+    throw new TrivetError("bad-parameter", `grep must have at most ${PATTERN_LENGTH_MAX} characters.`);
+  if (pattern !== "") await grep(pattern, [], AbortSignal.timeout(SEARCH_MS));
   if (tail > TAIL_MAX) throw new TrivetError("bad-parameter", `tail must be at most ${TAIL_MAX}.`);
   // Another box's clock may be ahead.
   const untilMs = timeOf("until", parameters.text("until")) ?? 2 * nowMs;
-  return { afterMs: Math.max(0, (timeOf("since", parameters.text("since")) ?? 0) - 1), untilMs, grep, tail };
+  return {
+    afterMs: Math.max(0, (timeOf("since", parameters.text("since")) ?? 0) - 1),
+    untilMs,
+    grep: pattern,
+    tail,
+  };
 }

@@ -152,7 +152,7 @@ const LOG_BATCH = named(
         atMs: integer("The Unix time in milliseconds."),
         box: text("The box's name, or `-` for an event."),
         source: text("`POD/CONTAINER`, `event/KIND/NAME`, or the level of an agent's line."),
-        text: text("The line, cut to 4,000 characters."),
+        text: text("The line. One of more than 16 KiB comes in several pieces."),
       }),
     ),
     isCut: boolean("True if earlier lines match too."),
@@ -174,7 +174,7 @@ export const MAINTENANCE_OPERATIONS: readonly Operation[] = [
       app: text("An app, or any namespace. Without it, the agent's own log is searched."),
       since: text("A duration such as `12h`, or a time such as `2027-01-04T03:00Z`."),
       until: text("Like `since`."),
-      grep: text("A regular expression. Case matters only if it has a capital letter."),
+      grep: text("A Perl-compatible regular expression. Case matters only if it has a capital letter."),
       tail: integer("The number of lines, from the end. The default is 1,000, and the maximum 10,000."),
       follow: boolean("Keeps sending new lines until the client disconnects."),
     },
@@ -486,7 +486,7 @@ const APP = object<AppSummary>("", {
   ),
   lastFailure: nullable(
     object("It stays after the app has recovered.", {
-      atMs: integer("The Unix time in milliseconds at which the site noticed it."),
+      atMs: integer("A Unix time in milliseconds just after it began."),
       release: integer("The release that has failed."),
       reason: text("What has happened."),
     }),

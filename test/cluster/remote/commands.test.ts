@@ -38,6 +38,14 @@ t.test("an operator works at remote sites", async (t) => {
       "also at the same time",
     );
     t.match(await office.run("--site 0421 logs --node till-3"), /Serving\. .*name=till-3/);
+    t.match(
+      await office.run("logs --site 0421 --since 1h --grep ^serving\\."),
+      /^\S+Z info {2}Serving\. [^\n]*\n$/,
+    );
+    t.match(await office.try("logs --site 0421 --grep ("), {
+      code: 2,
+      stderr: "Cannot search for that pattern",
+    });
     t.match(await office.try("--site 0421 --node till-2 doctor"), {
       stdout: /^ok +agent +till-2 runs version/,
     });

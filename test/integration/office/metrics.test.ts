@@ -64,6 +64,19 @@ t.test("a site writes only its own series, and nobody else writes or reads any",
   await post(own, [["__name__", "padded"], site, login, ...padding]);
   const plain: Labels = [["__name__", "refused"]];
   t.equal(await post(own, plain, "/api/v1/write?extra_label=trivet_login=0421"), 403);
+  const respelled = { authorization: `Basic ${btoa(own)}=1` };
+  const sent = request(registry, {
+    method: "POST",
+    path: "/api/v1/write",
+    headers: respelled,
+    ca,
+    agent: false,
+  });
+  t.equal(
+    (await responseTo(sent.end(), Infinity)).resume().statusCode,
+    401,
+    "it would escape the rate limit",
+  );
   t.equal(await post("0421:guess", plain), 401);
   t.equal(await post(`operator:${(await office.read("secrets/operator.password")).trim()}`, plain), 403);
   for (const path of ["/api/v1/query", "/api/v1/admin/tsdb/delete_series"])

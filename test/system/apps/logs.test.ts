@@ -101,6 +101,8 @@ t.test("the desk finds out why an app has failed", async (t) => {
       .kubectl(`--namespace=hog exec ${(await findPod("hog"))[0]} -- touch /crash`)
       .catch(() => undefined);
     await ana.until("app logs hog --site 0421", /exited with code 137: out of memory/);
+    // The box has just returned, which excuses a crash. It is still recorded.
+    await office.until("app status hog", /hog crashes \(out of memory\)/);
     await box.kubectl("--namespace=hog run lost --image=shop.example/none --image-pull-policy=Never");
     const warnings = await ana.until(
       "app logs hog --site 0421 --grep ErrImageNeverPull:",

@@ -34,7 +34,7 @@ const APP_REPORT = object({
   /** `failed` means that the site has given up on the wanted release, and `unhealthy` that this release has broken since it was ready. */
   state: v.picklist(APP_STATES),
   reason: v.exactOptional(REASON),
-  /** It stays when the app has recovered. `atMs` is the Unix time at which the site noticed it. */
+  /** It stays when the app has recovered. `atMs` is a Unix time just after it began. */
   lastFailure: v.exactOptional(object({ atMs: TIME, release: integer(1), reason: REASON })),
   /** True if a box that is down may be the cause. */
   isExcused: v.exactOptional(v.boolean()),

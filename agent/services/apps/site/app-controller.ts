@@ -171,14 +171,7 @@ export class AppController {
       admin.signal.addEventListener("abort", () => this.#watchdogs.delete(name), { once: true });
     }
     const changes = (await this.#watchdogs.get(name)?.watchdog.check(state)) ?? {};
-    const { trouble } = changes;
-    const isNew = trouble && trouble.reason !== state.trouble?.reason;
-    const incident = isNew && {
-      incident: { ...trouble, release: good.release.number, atMs: clock.wallMs() },
-    };
-    await changeState(this.#options.objects, name, (now) =>
-      isSameRevision(now.good, good) ? { ...changes, ...incident } : {},
-    );
+    await changeState(this.#options.objects, name, (now) => (isSameRevision(now.good, good) ? changes : {}));
   }
 
   /** Returns null until the release has arrived. Throws like `#render`. */

@@ -33,7 +33,7 @@ export interface AppState {
   readonly trouble: Trouble | null;
   /** The revision that the site has given up on. */
   readonly failure: (Trouble & { readonly revision: Revision }) | null;
-  /** The last `trouble` or `failure`, which stays when that is over. `atMs` is the Unix time at which it began. */
+  /** The last crash, `trouble` or `failure`, which stays when that is over. `atMs` is a Unix time just after it began. */
   readonly incident: (Trouble & { readonly release: number; readonly atMs: number }) | null;
   /** Why the wanted revision cannot be installed yet. */
   readonly wait: { readonly reason: string; readonly revision: Revision } | null;

@@ -67,6 +67,8 @@ export interface Fault {
   readonly object: Live;
   readonly pod?: Live | undefined;
   readonly container?: Container | undefined;
+  /** How the container has crashed. */
+  readonly end?: ContainerState["terminated"];
   /** Kubernetes' own words, which may quote a value. */
   readonly message?: string | undefined;
   /** True if the pod may be waiting for a box that is down. */
@@ -93,7 +95,7 @@ export function hasFailed(task: Live): boolean {
 export async function findFault(
   client: KubeClient,
   object: Live,
-  counts: (crashMs: number) => boolean,
+  counts: (crashMs: number, reason?: string) => boolean,
 ): Promise<Fault | null> {
   if (object.kind === "CronJob") {
     const last = await findLastRun(client, object, counts);
@@ -113,7 +115,9 @@ export async function findFault(
       return end && !(end.exitCode === 0 && mayExit) ? [{ pod, container, end }] : [];
     }),
   );
-  const crash = ends.find(({ end }) => hasFailed(object) || counts(Date.parse(end.finishedAt ?? "")));
+  const crash = ends.find(
+    ({ end }) => hasFailed(object) || counts(Date.parse(end.finishedAt ?? ""), end.reason),
+  );
   const how =
     crash && (crash.end.reason === "OOMKilled" ? "out of memory" : `exit code ${crash.end.exitCode}`);
   if (hasFailed(object)) {

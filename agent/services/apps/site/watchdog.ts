@@ -13,6 +13,8 @@ const REPAIR_MS = 30_000;
 const UNREADY_MS = 60_000;
 /** A crash is reported for this long. That exceeds the kubelet's longest backoff, so a crash loop is one change in the report. */
 const CRASH_MS = 600_000;
+/** The time of an exit is in whole seconds, and the line about it follows a moment later. */
+const EXIT_MS = 3_000;
 /** A box that dies or returns may make pods crash, from just before that is noticed until some time after. */
 const DISTURBANCE_MS = { before: 15_000, after: 120_000 };
 
@@ -38,6 +40,8 @@ export class Watchdog {
   readonly #versions = new Map<string, string>();
   #repairedMs = Number.NEGATIVE_INFINITY;
   #damage: Trouble | null = null;
+  /** A recent crash that the last check has seen. */
+  #crash: Fault | null = null;
   #unreadySinceMs = Number.POSITIVE_INFINITY;
 
   constructor(options: WatchdogOptions) {
@@ -54,7 +58,25 @@ export class Watchdog {
     }
     // The operator may have raised the app's role again, so that the repair has created an access Secret.
     const objects = [...new Set([...state.objects, ...this.#placed.map(({ path }) => path)])];
-    return { objects, volumes: [...volumes], trouble: this.#damage ?? (await this.#findTrouble(state)) };
+    const trouble = this.#damage ?? (await this.#findTrouble(state));
+    return { objects, volumes: [...volumes], trouble, incident: await this.#findIncident(state, trouble) };
+  }
+
+  /**
+   * A crash is recorded as soon as it is seen, even if it is too young or too excusable to be trouble, because its pod may be gone by the
+   * next check. A crash loop is one incident.
+   */
+  async #findIncident(state: AppState, trouble: Trouble | null): Promise<AppState["incident"]> {
+    const { clock, cluster } = this.#options;
+    const [{ incident }, release, nowMs] = [state, state.good?.release.number ?? 0, clock.wallMs()];
+    const found = trouble ?? this.#crash;
+    if (found === null) return incident;
+    const isKnown = incident?.release === release && incident.reason === found.reason;
+    const isGoingOn = trouble !== null && trouble.reason === state.trouble?.reason;
+    const atMs = Date.parse(this.#crash?.end?.finishedAt ?? "") + EXIT_MS || nowMs;
+    if (isGoingOn || (isKnown && atMs < incident.atMs + CRASH_MS)) return incident;
+    const evidence = "object" in found ? await collectEvidence(cluster.client, found) : found.evidence;
+    return { release, atMs, reason: found.reason, ...(evidence && { evidence }) };
   }
 
   /** Adds the claims that have a volume to `volumes`. Resolves with what it could not repair. */
@@ -97,17 +119,25 @@ export class Watchdog {
     const sinceMs = Math.max(readyMs, disturbedMs() + DISTURBANCE_MS.after);
     const isRecent = (ms: number) =>
       ms > Math.max(sinceMs, nowMs - CRASH_MS) && ms < nowMs - DISTURBANCE_MS.before;
+    // The reason `Unknown` means that the box has restarted.
+    const isCrash = (ms: number, reason?: string) =>
+      ms > Math.max(readyMs, nowMs - CRASH_MS) && reason !== "Unknown";
     const faults: Fault[] = [];
+    this.#crash = null;
     for (const placed of this.#placed.filter(({ collection }) => runsPods(collection))) {
       const live = await cluster.get(placed);
       if (live === null) continue;
       await cluster.deleteStuckPods(live);
       // A CronJob's failure lasts until its next run, however far off that is.
-      const fault = await findFault(
-        cluster.client,
-        live,
-        live.kind === "CronJob" ? (ms) => ms > sinceMs : isRecent,
-      );
+      const counts = live.kind === "CronJob" ? (ms: number) => ms > sinceMs : isRecent;
+      let hasCrashed = false;
+      const fault = await findFault(cluster.client, live, (ms, reason) => {
+        hasCrashed ||= isCrash(ms, reason);
+        return counts(ms);
+      });
+      const crash =
+        fault?.is === "crash" || !hasCrashed ? fault : await findFault(cluster.client, live, isCrash);
+      if (crash?.is === "crash") this.#crash ??= crash;
       if (fault && (fault.is === "failed" || !isTask(live))) faults.push(fault);
     }
     const unready = faults.find(({ is }) => is === "unready");

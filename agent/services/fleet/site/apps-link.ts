@@ -41,7 +41,7 @@ export interface AppSummary {
   readonly reason: string | null;
   /** The pods in its namespace that should be running, and their restarts. Null if this box cannot ask Kubernetes. */
   readonly pods: { readonly ready: number; readonly total: number; readonly restarts: number } | null;
-  /** `atMs` is the Unix time at which the site noticed it. */
+  /** `atMs` is a Unix time just after it began. */
   readonly lastFailure: { readonly atMs: number; readonly release: number; readonly reason: string } | null;
 }
 

@@ -4,18 +4,22 @@ import {
   readdirSync,
   renameSync,
   rmSync,
-  truncateSync,
+  statSync,
   utimesSync,
   writeFileSync,
 } from "node:fs";
 import { dirname, join } from "node:path";
+import { Readable } from "node:stream";
 import fc from "fast-check";
 import { t } from "tap";
+import { splitLines } from "../../../agent/platform/async/split-lines.ts";
 import { APP_BYTES_MAX, KEPT_MS, linkLogs, pruneLogs } from "../../../agent/privileged/addons/log-keeper.ts";
 import { searchKeptLogs } from "../../../agent/privileged/kubernetes-host/kept-logs.ts";
 import { toTarget } from "../../../agent/services/kubernetes/node/metrics-export.ts";
+import { grep } from "../../../agent/services/logs/grep.ts";
 import { type LogQuery, LogSearch, mergeLines } from "../../../agent/services/logs/log-search.ts";
 import { SEED } from "../../harness/parameter.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
 const ALL: LogQuery = { afterMs: 0, untilMs: Number.MAX_SAFE_INTEGER, grep: "", tail: 10_000 };
 const MIB = 1024 * 1024;
@@ -29,19 +33,21 @@ function write(path: string, text: string): string {
   return path;
 }
 
-t.test("LogSearch", async (t) => {
-  const grep = (pattern: string, ...texts: readonly string[]) => {
-    const search = new LogSearch({ ...ALL, grep: pattern });
-    search.add(texts.map((text) => line(1, text)));
-    return search.result.lines.map(({ text }) => text);
-  };
-  t.strictSame(grep("^error\\W", "Error: a", "no error!", "ERROR b"), ["Error: a", "ERROR b"]);
-  t.strictSame(grep("Error", "Error", "error"), ["Error"], "a capital letter makes case matter");
-  t.throws(() => grep("("), { code: "bad-parameter" });
-  t.throws(() => grep("(a+)+$", `${"a".repeat(60)}!`), { message: /takes too long/ });
+t.test("a result has at most a megabyte", async (t) => {
   const search = new LogSearch(ALL);
-  search.add(Array.from({ length: 1_000 }, (_, nth) => line(nth + 1, "x".repeat(9_000))));
-  t.match(search.result, { isCut: true, lines: { length: 249 } }, "a result has at most a megabyte");
+  search.keep(Array.from({ length: 1_000 }, (_, nth) => line(nth + 1, "x".repeat(9_993))));
+  t.match(search.result, { isCut: true, lines: { length: 100 } });
+});
+
+t.test("splitLines() splits only at line feeds, and bounds a line", async (t) => {
+  const split = async (...chunks: readonly Buffer[]) => {
+    const lines = [];
+    for await (const each of splitLines(Readable.from(chunks), 10)) lines.push(each);
+    return lines;
+  };
+  const bytes = Buffer.from("a\u2028b\r\n\nc\ntorn");
+  t.strictSame(await split(bytes.subarray(0, 2), bytes.subarray(2)), ["a\u2028b\r", "", "c"]);
+  await t.rejects(split(Buffer.alloc(11)), { code: "too-large" });
 });
 
 t.test("mergeLines() leaves no hidden gap before a result that was cut", async (t) => {
@@ -110,23 +116,48 @@ t.test("searchKeptLogs() finds what a search of all lines would", async (t) => {
   await t.resolves(fc.assert(property, { seed: SEED, numRuns: 30 }));
 });
 
+t.test("grep()", async (t) => {
+  const find = async (pattern: string, ...texts: readonly string[]) => {
+    const found = await grep(
+      pattern,
+      texts.map((text) => ({ text })),
+      AbortSignal.timeout(DEADLINE_MS),
+    );
+    return found.map(({ text }) => text);
+  };
+  t.strictSame(await find("^érror\\W", "Érror: a", "no\nérror!", "\0", "ÉRROR b"), ["Érror: a", "ÉRROR b"]);
+  t.strictSame(await find("Error", "Error", "error"), ["Error"], "a capital letter makes case matter");
+  t.strictSame(await find(".*refused", ...Array(60).fill("a".repeat(6_000)), "refused"), ["refused"]);
+  for (const pattern of ["(", "\0"]) await t.rejects(find(pattern), { code: "bad-parameter" });
+  await t.rejects(find("(a+)+$", `${"a".repeat(60)}!`), { code: "bad-parameter" });
+});
+
 t.test("pruneLogs() takes from the noisy container of the noisy app, and deletes old files", async (t) => {
-  const [directory, nowMs] = [t.testdir(), Date.now()];
+  const [directory, nowMs] = [t.testdir({ "notes.tgz": "a stray file" }), Date.now()];
   const add = (name: string, bytes: number, ageMs: number): void => {
-    const path = write(join(directory, name), "");
-    truncateSync(path, bytes);
+    const path = write(join(directory, name), "x".repeat(bytes));
     utimesSync(path, new Date(nowMs - ageMs), new Date(nowMs - ageMs));
   };
   const list = () => ["shop", "till"].flatMap((app) => readdirSync(join(directory, app)).sort());
   add("till/web_ancient_1.log", 1, KEPT_MS + 1_000);
   add("till/web_crashed_1.log", MIB, 9_000);
   add("shop/db_crashed_1.log", MIB, 9_000);
-  for (const nth of [1, 2, 3])
-    add(`shop/noise_pod_${nth}.log`, Math.round(0.4 * APP_BYTES_MAX), 5_000 - 1_000 * nth);
+  for (const nth of [1, 2, 3, 4]) add(`shop/noise_pod_${nth}.log`, APP_BYTES_MAX / 4, 5_000 - 1_000 * nth);
   await pruneLogs(directory, Infinity, nowMs);
-  t.strictSame(list(), ["db_crashed_1.log", "noise_pod_2.log", "noise_pod_3.log", "web_crashed_1.log"]);
+  const noise = [2, 3, 4].map((nth) => `noise_pod_${nth}.log`);
+  t.strictSame(list(), ["db_crashed_1.log", ...noise, "web_crashed_1.log"]);
   await pruneLogs(directory, 3 * MIB, nowMs);
   t.strictSame(list(), ["db_crashed_1.log", "web_crashed_1.log"]);
+});
+
+t.test("the reason for a crash survives a burst that exceeds the app's limit", async (t) => {
+  const directory = t.testdir();
+  const burst = cri(1_000, "retry".repeat(200)).repeat(APP_BYTES_MAX / 1_000);
+  const path = write(join(directory, "till/web_pod_1.log"), burst + cri(2_000, "FATAL"));
+  await pruneLogs(directory, Infinity, Date.now());
+  t.ok(512 * statSync(path).blocks < APP_BYTES_MAX / 3);
+  const found = await searchKeptLogs(join(directory, "till"), { ...ALL, grep: "^(?!(retry)+$)" });
+  t.strictSame(found?.lines, [{ atMs: 2_000, source: "pod/web", text: "FATAL" }]);
 });
 
 t.test("toTarget() gives the site's login only to the fleet's server, over TLS", async (t) => {
