@@ -134,6 +134,7 @@ t.test("head office in PostgreSQL", async (t) => {
     await page.goto(second.url);
     await page.getByText("2 of 3 sites need attention").waitFor();
     t.strictSame(await page.getByRole("heading", { level: 2 }).allTextContents(), [
+      "Needs attention",
       "Health",
       "Documents",
       "Versions in use",

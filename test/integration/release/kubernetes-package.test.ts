@@ -68,7 +68,10 @@ t.test("deb:kubernetes refuses a corrupt archive, and downloads it again next ti
 t.test("deb:kubernetes refuses an archive without a checksum", async (t) => {
   const directory = upstream(t);
   rmSync(join(directory, `${SERVER}.sha512`));
-  await t.rejects(makePackages(directory), { code: 1, stderr: /Cannot download .*\.sha512: 404/ });
+  await t.rejects(makePackages(directory), {
+    code: 1,
+    stderr: /Cannot download .*\.sha512: 404\nTo download from a mirror, .* --without /,
+  });
 });
 
 t.test("deb:kubernetes refuses a release that the agent does not know", async (t) => {
