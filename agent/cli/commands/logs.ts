@@ -21,6 +21,7 @@ import {
 } from "../command.ts";
 
 const SITES_AT_ONCE = 16;
+const SITE_LINES_MIN = 20;
 /** Each followed site takes a tunnel for as long as the command runs. */
 const FOLLOWED_SITES_MAX = 100;
 const BATCH_BYTES_MAX = 16 * 1024 * 1024;
@@ -37,7 +38,11 @@ const FLAGS: readonly FlagSpec[] = [
     placeholder: "PATTERN",
     doc: "print only the lines that match a regular expression. Case matters only if it has a capital letter",
   },
-  { name: "tail", placeholder: "LINES", doc: `print only the last lines (default ${TAIL_DEFAULT})` },
+  {
+    name: "tail",
+    placeholder: "LINES",
+    doc: `print only the last lines of each site (default: an equal share of ${TAIL_DEFAULT}, but at least ${SITE_LINES_MIN})`,
+  },
   { name: "follow", doc: "keep printing new lines, until Ctrl-C" },
   { name: "json", doc: "print each line as JSON" },
 ];
@@ -85,7 +90,10 @@ async function printLogs(args: ParsedArguments, sites: readonly (RemoteSite | nu
   const isFollowing = args.has("follow");
   if (isFollowing && sites.length > FOLLOWED_SITES_MAX)
     throw new UsageError(`--follow works with at most ${FOLLOWED_SITES_MAX} sites`);
-  let merged = mergeLines<Line>([], 1);
+  // Each site has a share of its own, so that a noisy or lying one cannot push out the others' lines.
+  const tail = Number(query.get("tail") ?? Math.max(SITE_LINES_MIN, Math.ceil(TAIL_DEFAULT / sites.length)));
+  query.set("tail", `${tail}`);
+  const results: (readonly Line[])[] = [];
   const notes = new Set<string>();
   let exitCode: number = EXIT_CODE.done;
   const note = (site: RemoteSite | null, text: string): void => {
@@ -98,9 +106,15 @@ async function printLogs(args: ParsedArguments, sites: readonly (RemoteSite | nu
     for await (const { lines, isCut, missing } of (isFollowing ? follow : search)(apis, `/logs?${query}`)) {
       for (const { box, reason } of missing) note(site, `The lines of ${box} are missing: ${reason}`);
       if (missing.length > 0) exitCode ||= EXIT_CODE.degraded;
-      const found = { isCut, lines: site ? lines.map((line) => ({ site: site.name, ...line })) : lines };
-      if (isFollowing) print(args, found);
-      else merged = mergeLines([merged, found], Number(query.get("tail") ?? TAIL_DEFAULT));
+      const found = mergeLines([{ lines, isCut }], isFollowing ? TAIL_MAX : tail);
+      const [first] = found.lines;
+      if (found.isCut && first && !args.has("tail")) {
+        const time = new Date(first.atMs).toISOString();
+        note(site, `Lines before ${time} were left out. To see them, use --grep, or --until with that time.`);
+      }
+      const named = site ? found.lines.map((line) => ({ site: site.name, ...line })) : found.lines;
+      if (isFollowing) print(args, named);
+      else results.push(named);
     }
   };
   if (isFollowing) process.once("SIGINT", () => process.exit(exitCode));
@@ -119,24 +133,21 @@ async function printLogs(args: ParsedArguments, sites: readonly (RemoteSite | nu
     ),
   );
   if (isFollowing) return exitCode;
-  print(args, merged);
+  print(
+    args,
+    results.flat().sort((one, other) => one.atMs - other.atMs),
+  );
   // The notes come last, where they do not scroll away.
   printNote([...notes].sort());
   return exitCode;
 }
 
-function print(args: ParsedArguments, { lines, isCut }: { lines: readonly Line[]; isCut: boolean }): void {
+function print(args: ParsedArguments, lines: readonly Line[]): void {
   const format = ({ atMs, site, box, source, text }: Line): string => {
     const words = args.operand ? [box, source] : [source.padEnd(5)];
     return [new Date(atMs).toISOString(), site ?? [], words, text.replaceAll("\t", "  ")].flat().join(" ");
   };
   printLines(lines.map((line) => (args.has("json") ? JSON.stringify(line) : format(line))));
-  const [first] = lines;
-  if (!isCut || first === undefined || args.has("tail")) return;
-  const time = new Date(first.atMs).toISOString();
-  printNote(
-    `trivet: Lines before ${time} were left out. To see them, use --grep, or --until with that time.`,
-  );
 }
 
 /** Throws a `UsageError` if a flag is invalid, so that no site is asked in vain. */

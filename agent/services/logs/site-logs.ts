@@ -61,22 +61,22 @@ interface Source {
 export class SiteLogs {
   readonly #options: SiteLogsOptions;
   readonly #searches = new Budget({ requestsMax: 32, bytesMax: 0 });
-  /** A search of the agent's log starts programs, which share the agent's CPU and memory. */
-  readonly #ownSearches = new Semaphore(1);
+  /** The programs that this box starts count against the agent's limits on tasks and memory, so they take turns. */
+  readonly #programs = new Semaphore(1);
 
   constructor(options: SiteLogsOptions) {
     this.#options = options;
   }
 
   async search(parameters: RouteParameters): Promise<LogBatch> {
-    const query = await parseQuery(parameters, this.#options.clock.wallMs());
+    const query = await this.#parse(parameters);
     return this.#searchAll(parameters.text("app"), query, new Map());
   }
 
   /** Yields what `search` would find, and then the new lines. */
   async *follow(parameters: RouteParameters, signal: AbortSignal): AsyncGenerator<LogBatch> {
     const { clock } = this.#options;
-    let query = await parseQuery(parameters, clock.wallMs());
+    let query = await this.#parse(parameters);
     // The response must begin before the first search, which may be slow.
     yield { lines: [], isCut: false, missing: [] };
     const newestMs = new Map<string, number>();
@@ -94,6 +94,14 @@ export class SiteLogs {
       [events, sentMs] = [new Set(batch.lines.flatMap((line) => eventKeyOf(line) ?? [])), clock.nowMs()];
       yield { ...batch, lines };
     }
+  }
+
+  /** Also tries the pattern, so that an invalid one is one error, and not one for each box. */
+  async #parse(parameters: RouteParameters): Promise<LogQuery> {
+    const query = parseQuery(parameters, this.#options.clock.wallMs());
+    const check = () => grep(query.grep, [], AbortSignal.timeout(SEARCH_MS));
+    if (query.grep !== "") await this.#searches.run(() => this.#programs.run(check));
+    return query;
   }
 
   /** `newestMs` has the time up to which each box has been searched. The search continues from there, and updates it. */
@@ -126,7 +134,7 @@ export class SiteLogs {
     const { nodeId: self, name, logLines, boxes, namespaceOf, searchPods } = this.#options;
     const searchOwn = (query: LogQuery): Promise<FoundLines> => {
       const signal = AbortSignal.timeout(SEARCH_MS);
-      return this.#ownSearches.run(() => searchAgentLog(logLines, query, signal));
+      return this.#programs.run(() => searchAgentLog(logLines, query, signal));
     };
     if (app === undefined) return [{ box: name, search: searchOwn }];
     const namespace = namespaceOf(app) ?? app;
@@ -158,7 +166,7 @@ function eventKeyOf({ atMs, source, text }: LogLine): string | null {
   return source.startsWith(EVENT_SOURCE) ? `${atMs} ${source} ${text}` : null;
 }
 
-async function parseQuery(parameters: RouteParameters, nowMs: number): Promise<LogQuery> {
+function parseQuery(parameters: RouteParameters, nowMs: number): LogQuery {
   const timeOf = (name: string, text: string | undefined): number | undefined => {
     if (text === undefined) return undefined;
     const ms = /^\d{4}-/.test(text) ? Date.parse(text) : nowMs - (parseDuration(text) ?? Number.NaN);
@@ -171,7 +179,6 @@ async function parseQuery(parameters: RouteParameters, nowMs: number): Promise<L
   const [pattern, tail] = [parameters.text("grep") ?? "", parameters.integer("tail", 1) ?? TAIL_DEFAULT];
   if (pattern.length > PATTERN_LENGTH_MAX)
     throw new TrivetError("bad-parameter", `grep must have at most ${PATTERN_LENGTH_MAX} characters.`);
-  if (pattern !== "") await grep(pattern, [], AbortSignal.timeout(SEARCH_MS));
   if (tail > TAIL_MAX) throw new TrivetError("bad-parameter", `tail must be at most ${TAIL_MAX}.`);
   // Another box's clock may be ahead.
   const untilMs = timeOf("until", parameters.text("until")) ?? 2 * nowMs;

@@ -146,6 +146,8 @@ t.test("the desk finds out why an app has failed", async (t) => {
     );
     t.notMatch(await home.run(["find", "/var/log/pods"]), ".gz", "the kubelet has compressed nothing");
     t.match(await ana.run("app logs till --site 0421 --grep fatal"), REASON);
+    const shared = await ana.try("app logs noise --site 0421,0007");
+    t.equal(shared.stdout.split("\n").length - 1, 500, "a site has only its share of the lines");
     t.match(await ana.try("app logs noise --site 0421"), {
       code: 0,
       stderr: /Lines before .* were left out/,
