@@ -1,4 +1,4 @@
-import { connectAsync, type IClientOptions, type MqttClient } from "mqtt";
+import { connect, type IClientOptions, type MqttClient } from "mqtt";
 import type { Test } from "tap";
 import type { StatusResponse } from "../../../agent/cli/format-status.ts";
 import type { AgentProcess } from "../agent-process.ts";
@@ -12,9 +12,17 @@ export type Device = MqttClient & { readonly inbox: string[] };
 
 export async function connectDevice(t: Test, port: number, options: IClientOptions = {}): Promise<Device> {
   const usual = { protocolVersion: 5, reconnectPeriod: 0, connectTimeout: DEADLINE_MS } as const;
-  const client = await connectAsync(`mqtt://127.0.0.1:${port}`, { ...usual, ...options }, false);
+  const client = connect(`mqtt://127.0.0.1:${port}`, { ...usual, ...options });
   const inbox: string[] = [];
-  client.on("error", () => undefined).on("message", (topic, payload) => inbox.push(`${topic}=${payload}`));
+  // Listen from the start. A session's messages may arrive with the CONNACK, before `connectAsync` would have resolved.
+  client.on("message", (topic, payload) => inbox.push(`${topic}=${payload}`));
+  await new Promise((resolve, reject) => {
+    client.once("connect", resolve).on("error", reject);
+    client.once("close", () => reject(new Error("Couldn't connect to server")));
+  }).catch((error: unknown) => {
+    client.end();
+    throw error;
+  });
   // Without this, a publish that the broker has answered by closing the connection would never settle.
   if (client.options.reconnectPeriod === 0) client.once("close", () => client.end(true));
   t.teardown(() => client.end(true));
