@@ -24,6 +24,7 @@ const SITES_AT_ONCE = 16;
 const SITE_LINES_MIN = 20;
 /** Each followed site takes a tunnel for as long as the command runs. */
 const FOLLOWED_SITES_MAX = 100;
+const NOTES_MAX = 1_000;
 const BATCH_BYTES_MAX = 16 * 1024 * 1024;
 
 const FLAGS: readonly FlagSpec[] = [
@@ -99,6 +100,8 @@ async function printLogs(args: ParsedArguments, sites: readonly (RemoteSite | nu
   const note = (site: RemoteSite | null, text: string): void => {
     const line = `trivet: ${site ? `${site.name}: ` : ""}${text}`;
     if (isFollowing && !notes.has(line)) printNote([line]);
+    // A site may send new notes for as long as it is followed.
+    if (isFollowing && notes.size >= NOTES_MAX) notes.clear();
     notes.add(line);
   };
   const read = async (site: RemoteSite | null): Promise<void> => {

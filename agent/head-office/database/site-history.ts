@@ -63,7 +63,7 @@ export async function followProblems(
   return [...present.values()];
 }
 
-/** Each publication leaves every site without a document for a moment. A site that stays so has another problem too. */
+/** Each publication leaves every site without a document for a moment, which would add and delete an event for each. */
 function isNews(problem: ReportedProblem): boolean {
   return needsAttention(problem) && problem.id !== "a-site-lacks-a-document";
 }

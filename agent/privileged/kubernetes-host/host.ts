@@ -10,6 +10,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/files/directory.ts";
+import { Budget } from "../../platform/limits/budget.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import {
@@ -212,6 +213,8 @@ export async function requireMemoryCgroup(): Promise<void> {
 const BODY_BYTES_MAX = 4 * 1024 * 1024;
 /** A box runs 110 pods at most, and each may wait for its volume. */
 const CONNECTIONS_MAX = 128;
+/** Any reader may search the logs, and must not take the connections that `apply` needs. */
+const SEARCHES_MAX = 16;
 
 /** Serves `HostVerbs` as `POST /VERB`, with JSON or an archive as request and response. A failure returns its reason as text. */
 export function createHostServer(host: Host): { server: Server; isBusy: () => boolean } {
@@ -222,6 +225,7 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
     new Semaphore(1),
     new Semaphore(1),
   ];
+  const searches = new Budget({ requestsMax: SEARCHES_MAX, bytesMax: 0 });
   type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;
   const withLock =
     (lock: Semaphore, work: (argument: unknown) => Promise<unknown>): Handler =>
@@ -245,10 +249,10 @@ export function createHostServer(host: Host): { server: Server; isBusy: () => bo
     "receive-image": (request) => images.run(() => receiveImage(request)),
     "create-volume": withLock(volumes, (name) => createVolume(parseVolumeName(name))),
     "delete-volume": withLock(volumes, (name) => deleteVolume(host, parseVolumeName(name))),
-    "search-logs": withLock(logs, (argument) => {
-      const { namespace, ...query } = parseLogQuery(argument);
-      return searchKeptLogs(join(KEPT_LOGS, namespace), query);
-    }),
+    "search-logs": async (request) => {
+      const { namespace, ...query } = parseLogQuery(await readArgument(request));
+      return searches.run(() => logs.run(() => searchKeptLogs(join(KEPT_LOGS, namespace), query)));
+    },
   };
   let running = 0;
   const server = createServer({ requestTimeout: IMPORT_MS }, async (request, response) => {

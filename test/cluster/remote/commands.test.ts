@@ -132,6 +132,7 @@ t.test("an operator works at remote sites", async (t) => {
   await t.test("a reader changes nothing, and a revocation ends the reader's tunnels", async (t) => {
     const ana = await office.hire("ana", "--role reader --sites 0421");
     t.match(await ana.run("--site region=west node list"), /^(?!.*0007).*0421 +till-/s);
+    t.match(await ana.run("logs --site region=west --grep ^Serving"), /Z 0421 info {2}Serving/);
     t.match(await ana.try("--site 0007 status"), { code: 1, stderr: /grant of ana is not for site 0007/ });
     for (const line of [
       "token create x",
