@@ -1,22 +1,21 @@
-// drizzle-orm over HTTP: npm install drizzle-orm
-import { gt } from "drizzle-orm";
+// Drizzle with its libSQL driver: npm install drizzle-orm @libsql/client
+
+import { drizzle } from "drizzle-orm/libsql";
 import { integer, sqliteTable, text } from "drizzle-orm/sqlite-core";
-import { drizzle } from "drizzle-orm/sqlite-proxy";
 
-const API = process.env.TRIVET_API ?? "http://127.0.0.1:4001";
+const db = drizzle(process.env.TRIVET_API ?? "http://127.0.0.1:4001");
 
-const db = drizzle(async (sql, parameters, method) => {
-  const answer = await fetch(`${API}/db/request`, {
-    method: "POST",
-    body: JSON.stringify([[sql, ...parameters]]),
-  });
-  const { results, error } = await answer.json();
-  const [{ values = [], error: failure }] = results ?? [{ error }];
-  if (failure) throw new Error(failure);
-  return { rows: method === "get" ? values[0] : values };
+const receipt = sqliteTable("drizzle_receipt", { id: integer().primaryKey(), till: text() });
+const line = sqliteTable("drizzle_line", { receipt: integer(), what: text(), cents: integer() });
+// A real app creates its tables with `drizzle-kit push` or `drizzle-kit migrate`.
+await db.run(`CREATE TABLE IF NOT EXISTS drizzle_receipt (id INTEGER PRIMARY KEY, till TEXT);
+  CREATE TABLE IF NOT EXISTS drizzle_line (receipt INTEGER REFERENCES drizzle_receipt, what TEXT, cents INTEGER)`);
+
+await db.transaction(async (tx) => {
+  const [{ id }] = await tx.insert(receipt).values({ till: "front" }).returning();
+  await tx.insert(line).values([
+    { receipt: id, what: "tea", cents: 250 },
+    { receipt: id, what: "cake", cents: 420 },
+  ]);
 });
-
-const sale = sqliteTable("drizzle_sale", { id: integer().primaryKey(), what: text(), cents: integer() });
-await db.run("CREATE TABLE IF NOT EXISTS drizzle_sale (id INTEGER PRIMARY KEY, what TEXT, cents INTEGER)");
-await db.insert(sale).values({ what: "tea", cents: 250 });
-process.stdout.write(`${JSON.stringify(await db.select().from(sale).where(gt(sale.cents, 100)))}\n`);
+process.stdout.write(`${JSON.stringify(await db.select().from(line))}\n`);

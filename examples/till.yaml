@@ -4,8 +4,8 @@
 #
 #   trivet token create till --role writer | trivet kubectl create secret generic trivet-access-writer --from-file=token=/dev/stdin
 #   trivet kubectl apply -f till.yaml
-#   curl -X PUT -d 250 http://ANY-BOX:30080/sales/receipt-1    # records a sale of 250 cents; safe to retry
-#   curl http://ANY-BOX:30080/sales                            # {"sales":1,"cents":250}
+#   curl -X PUT -d 250,420 http://ANY-BOX:30080/sales/receipt-1    # records a receipt with two lines; safe to retry
+#   curl http://ANY-BOX:30080/sales                                # {"sales":1,"cents":670}
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: till }
@@ -15,34 +15,44 @@ data:
     import { createServer } from "node:http";
     import { text } from "node:stream/consumers";
 
-    // sql.trivet reaches the agent on the pod's own box.
-    async function sql(...statement) {
-      const answer = await fetch("https://sql.trivet/db/request?associative", {
+    // sql.trivet reaches the agent on the pod's own box. An app with an image of its own would use a driver: see docs/sql.md.
+    async function transaction(...statements) {
+      const answer = await fetch("https://sql.trivet/db/request?transaction&associative", {
         method: "POST",
         headers: {
           authorization: `Bearer ${readFileSync("/secret/token", "utf8").trim()}`,
           "content-type": "application/json",
         },
-        body: JSON.stringify([statement]),
+        body: JSON.stringify(statements),
         signal: AbortSignal.timeout(15_000),
       });
-      const { error, results: [result] = [] } = await answer.json();
+      const { error, results = [] } = await answer.json();
+      // A transaction stops at its first error.
+      const result = results.at(-1);
       if (error ?? result.error) throw new Error(error ?? result.error);
       return result.rows?.[0];
     }
 
     async function serve(request) {
       if (request.method === "GET" && request.url === "/sales")
-        return [200, await sql("SELECT count(*) AS sales, total(cents) AS cents FROM sale")];
+        return [200, await transaction("SELECT count(*) AS sales, total(cents) AS cents FROM sale")];
       const receipt = /^\/sales\/([\w-]{1,64})$/.exec(request.url)?.[1];
       if (request.method !== "PUT" || !receipt) return [404, { error: "GET /sales, or PUT /sales/RECEIPT" }];
-      const cents = await text(request);
-      if (!/^\d{1,9}$/.test(cents)) return [400, { error: "The body must be a number of cents." }];
-      await sql("INSERT INTO sale VALUES (?, ?) ON CONFLICT DO NOTHING", receipt, Number(cents));
+      const body = await text(request);
+      if (!/^\d{1,9}(,\d{1,9}){0,99}$/.test(body)) return [400, { error: "The body must list cents, such as 250,420." }];
+      const lines = body.split(",").map(Number);
+      // The receipt and its lines are stored together or not at all. A retry changes nothing.
+      await transaction(
+        ["INSERT INTO sale VALUES (?, ?) ON CONFLICT DO NOTHING", receipt, lines.reduce((sum, cents) => sum + cents)],
+        ...lines.map((cents, nth) => ["INSERT INTO sale_line VALUES (?, ?, ?) ON CONFLICT DO NOTHING", receipt, nth, cents]),
+      );
       return [200, { receipt, footer: process.env.FOOTER }];
     }
 
-    await sql("CREATE TABLE IF NOT EXISTS sale (receipt TEXT PRIMARY KEY, cents INTEGER NOT NULL)");
+    await transaction(
+      "CREATE TABLE IF NOT EXISTS sale (receipt TEXT PRIMARY KEY, cents INTEGER NOT NULL)",
+      "CREATE TABLE IF NOT EXISTS sale_line (receipt TEXT REFERENCES sale ON DELETE CASCADE, line INTEGER, cents INTEGER NOT NULL, PRIMARY KEY (receipt, line))",
+    );
     createServer(async (request, response) => {
       const [status, body] = await serve(request).catch((error) => [503, { error: error.message }]);
       response.writeHead(status, { "content-type": "application/json" }).end(`${JSON.stringify(body)}\n`);

@@ -117,6 +117,8 @@ export const PUBLIC_ERRORS = {
   "no-leader": { ...CLUSTER_UNAVAILABLE, grpc: NO_LEADER },
   /** Another `trivet recover` is already in progress. */
   recovering: CLUSTER_UNAVAILABLE,
+  /** A transaction was rolled back, for example because the leader changed or its client was too slow. Run it again from the start. */
+  "transaction-aborted": CLUSTER_UNAVAILABLE,
   /** This node has reached its limit of pending requests to other nodes. */
   "too-many-requests": CLUSTER_UNAVAILABLE,
 
@@ -244,7 +246,7 @@ export const PUBLIC_ERRORS = {
   "result-too-large": refused(422),
   /** The table contains the largest possible rowid, so SQLite would pick new ones at random. Specify a rowid, or delete that row. */
   "rowid-exhausted": BAD_STATEMENT,
-  /** One string contains more than one statement. Send the statements as a list. */
+  /** A string with parameters contains more than one statement. Send the statements as a list. */
   "several-statements": BAD_STATEMENT,
   /** The database rejected the statement, for example because of a syntax error or an unknown table. */
   "sql-error": refused(422),
@@ -253,8 +255,8 @@ export const PUBLIC_ERRORS = {
   /** The write needed too much time or memory, and was not applied. Split it into smaller writes. */
   "too-expensive": refused(422),
   /**
-   * Statements such as `BEGIN` and `COMMIT` are not supported, because a transaction cannot span requests. Send all statements in
-   * one request with `?transaction`.
+   * In rqlite's API, a transaction cannot span requests or have savepoints. Send all statements in one request with `?transaction`, or
+   * use a libSQL driver.
    */
   "transaction-control": FAILS_REQUEST,
   /** This statement was not applied, because another statement in the same request failed. See that statement's error. */

@@ -24,8 +24,8 @@ security:
 tags:
   - name: SQL
     description: >-
-      These routes are compatible with rqlite, whose parameters `qualify_columns`, `raft_index`, `vtypes` and `errors=v2` are rejected. [SQL
-      and HTTP](../sql.md) is the guide.
+      The routes under `/v2` are compatible with libSQL. The others are compatible with rqlite, whose parameters `qualify_columns`,
+      `raft_index`, `vtypes` and `errors=v2` are rejected. [SQL and HTTP](../sql.md) is the guide.
   - name: Objects
     description: An object is a small named document. Each change gives it a higher revision, and clients can watch for changes.
   - name: Stream
@@ -410,6 +410,93 @@ paths:
                     type: integer
                 required:
                   - session
+        default:
+          $ref: '#/components/responses/Error'
+  /v2/pipeline:
+    post:
+      operationId: pipeline
+      tags:
+        - SQL
+      summary: Serves libSQL's drivers, with version 2 of Hrana over HTTP.
+      description: >-
+        Serves libSQL's drivers, with version 2 of [Hrana over
+        HTTP](https://github.com/tursodatabase/libsql/blob/main/docs/HTTP_V2_SPEC.md). A [transaction](../sql.md#transactions) can span
+        requests, and each request may go to any node. A statement that writes needs the role `writer`. The request `describe` is not
+        supported. Role: `reader`.
+      x-role: reader
+      parameters:
+        - name: timeout
+          in: query
+          description: >-
+            The time limit for each statement, as a duration. The default is the setting `query-timeout-ms` or `request-timeout-ms`. For a
+            schema change, and for a transaction's first statement, it is `request-timeout-max-ms`.
+          schema:
+            type: string
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                baton:
+                  description: The baton of the last response, or null to open a connection.
+                  type:
+                    - string
+                    - 'null'
+                requests:
+                  description: Hrana's requests, in the order in which they run.
+                  type: array
+                  items:
+                    type: object
+              required:
+                - requests
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  baton:
+                    description: The connection's state, for the next request. Null once it is closed.
+                    type:
+                      - string
+                      - 'null'
+                  base_url:
+                    description: Always null.
+                    type:
+                      - string
+                      - 'null'
+                  results:
+                    description: One result for each request. An error also has a `trivet_code` from [Error codes](errors.md).
+                    type: array
+                    items:
+                      type: object
+                required:
+                  - baton
+                  - base_url
+                  - results
+        default:
+          $ref: '#/components/responses/Error'
+  /v2:
+    get:
+      operationId: probeHrana
+      tags:
+        - SQL
+      summary: Tells a libSQL driver that version 2 of Hrana is supported.
+      description: 'Tells a libSQL driver that version 2 of Hrana is supported. Role: `reader`.'
+      x-role: reader
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                description: An empty object.
+                type: object
+                properties: {}
         default:
           $ref: '#/components/responses/Error'
   /db/backup:
@@ -2574,6 +2661,9 @@ components:
           type: string
         error:
           description: A message for a person, which may change between releases.
+          type: string
+        message:
+          description: The same as `error`. Only `POST /v2/pipeline` has it, because libSQL's drivers read this field.
           type: string
       required:
         - code

@@ -1,7 +1,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtemp, rm } from "node:fs/promises";
-import { connect } from "node:net";
+import { connect, type Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { KILL_WITH_PARENT } from "../harness/agent-place.ts";
@@ -13,7 +13,7 @@ import { CREATE_TABLE } from "./trivet-contender.ts";
 
 /** From dqlite's wire protocol. A message is a head of one word, and a body of numbers and texts that fill whole words. */
 const [VERSION, WORD, VOTER] = [1, 8, 0];
-const [FAILURE, LEADER, OPEN, EXEC_SQL, ADD, ASSIGN] = [0, 0, 3, 8, 12, 13];
+const [FAILURE, LEADER, OPEN, EXEC_SQL, QUERY_SQL, ADD, ASSIGN] = [0, 0, 3, 8, 9, 12, 13];
 type Message = readonly [type: number, ...fields: (number | string)[]];
 
 const INSERT = `INSERT INTO row (content) VALUES ('${"x".repeat(VALUE_BYTES)}')`;
@@ -88,26 +88,43 @@ class DqliteMember {
 
   /** Sends the messages in turn on a new connection. Resolves with the body of the last response. */
   async ask(...messages: readonly Message[]): Promise<Buffer> {
-    const socket = connect(this.#port, "127.0.0.1");
+    const socket = this.#connect();
     try {
-      let response = Buffer.alloc(0);
-      socket.write(wordsOf(VERSION));
-      for (const [type, ...fields] of messages) {
-        const body = Buffer.concat(fields.map(wordsOf));
-        socket.write(Buffer.concat([wordsOf(type * 2 ** 32 + body.length / WORD), body]));
-        // These responses are short enough to arrive in one piece.
-        [response] = await once(socket, "data");
-        if (response[4] === FAILURE) throw new Error(`dqlite: ${response.subarray(2 * WORD)}`);
-      }
-      return response.subarray(WORD);
+      let response: Buffer = Buffer.alloc(0);
+      for (const message of messages) response = await exchange(socket, message);
+      return response;
     } finally {
       socket.destroy();
     }
   }
 
+  /** Opens the database on a new connection, which is added to `sockets`. Returns a function that runs one statement there. */
+  async open(sockets: Socket[]): Promise<(sql: string) => Promise<unknown>> {
+    const socket = this.#connect();
+    sockets.push(socket);
+    await exchange(socket, [OPEN, "bench", 0, ""]);
+    return (sql) => exchange(socket, [sql.startsWith("SELECT") ? QUERY_SQL : EXEC_SQL, 0, sql]);
+  }
+
   kill(): void {
     this.#child.kill("SIGKILL");
   }
+
+  #connect(): Socket {
+    const socket = connect({ port: this.#port, host: "127.0.0.1", noDelay: true });
+    socket.write(wordsOf(VERSION));
+    return socket;
+  }
+}
+
+/** Resolves with the body of the response. */
+async function exchange(socket: Socket, [type, ...fields]: Message): Promise<Buffer> {
+  const body = Buffer.concat(fields.map(wordsOf));
+  socket.write(Buffer.concat([wordsOf(type * 2 ** 32 + body.length / WORD), body]));
+  // These responses are short enough to arrive in one piece.
+  const [response] = await once(socket, "data");
+  if (response[4] === FAILURE) throw new Error(`dqlite: ${response.subarray(2 * WORD)}`);
+  return response.subarray(WORD);
 }
 
 function wordsOf(field: number | string): Buffer {

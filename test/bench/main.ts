@@ -27,7 +27,8 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     env: AS_SERVICE,
   },
   sql: {
-    about: "a long query and each kind of SQL write, optionally beside another build",
+    about:
+      "transactions against dqlite; a long query and each kind of write, optionally beside another build",
     script: "sql-writes.js",
     env: AS_SERVICE,
   },

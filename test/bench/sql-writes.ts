@@ -3,20 +3,21 @@ import { parseArgs } from "node:util";
 import { CLIENTS, compare, compareMedians, median, printHead, takeTurns, warmUp } from "./compare.ts";
 import { type LoadFigures, measureLoad } from "./load.ts";
 import { memoryOf } from "./process-memory.ts";
+import { compareTransactions } from "./transactions.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
 /**
- * `npm run bench -- sql`: the cost of a long query, and of each kind of SQL write to a database above 64 MiB, on three agents. Every figure
+ * `npm run bench -- sql`: transactions beside dqlite, the cost of a long query, and that of each kind of SQL write to a database above 64 MiB, on three agents. Every figure
  * is the median of its rounds.
  *
  *     --beside OTHER/trivet.mjs    a second cluster runs that build, and the two take turns
- *     --query                      measures only the long query
+ *     --only PART                  measures only `transactions`, `query` or `writes`
  */
 const { values: flags } = parseArgs({
   options: {
     beside: { type: "string" },
     rounds: { type: "string", default: "3" },
-    query: { type: "boolean" },
+    only: { type: "string" },
   },
 });
 const SECONDS = 2;
@@ -25,13 +26,17 @@ const [SALES, SALES_AT_ONCE] = [500_000, 50_000];
 const QUERIES = 11;
 const SETTLE_MS = 10_000;
 
+const isWanted = (part: string): boolean => (flags.only ?? part) === part;
+
+if (isWanted("transactions")) await compareTransactions();
+if (flags.only === "transactions") process.exit();
 const contenders: TrivetContender[] = [];
 try {
   contenders.push(await TrivetContender.start());
   if (flags.beside !== undefined) contenders.push(await TrivetContender.start(flags.beside));
   printHead("", contenders);
-  await compareLongQuery();
-  if (!flags.query) await compareWrites();
+  if (isWanted("query")) await compareLongQuery();
+  if (isWanted("writes")) await compareWrites();
 } finally {
   await Promise.all(contenders.map((contender) => contender.end()));
 }

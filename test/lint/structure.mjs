@@ -91,10 +91,12 @@ const FOLDERS = {
     packages: ["node:crypto", "node:events", "node:net", "node:path", "node:fs/promises"],
   },
   "core/api": {
-    layers: ["http", "routes", "."],
+    layers: ["http", "routes", "hrana", "."],
     folders: [
       ...["core/store/data/types.ts", "core/store/data/objects.ts"],
       ...["core/store/sql/parse-statements.ts", "core/store/sql/encode-results.ts"],
+      "core/store/data/limits.ts",
+      "core/store/sql/sql-shape.ts",
       ...["core/security/access-tokens.ts", "core/security/keys/operator-token.ts"],
       ...[
         "core/config/duration.ts",
@@ -106,7 +108,16 @@ const FOLDERS = {
         "platform",
       ],
     ],
-    packages: ["node:buffer", "node:crypto", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
+    packages: [
+      "node:buffer",
+      "node:crypto",
+      "node:http",
+      "node:net",
+      "node:stream",
+      "node:tls",
+      "node:zlib",
+      "valibot",
+    ],
   },
   "core/startup": { folders: ["*"], packages: ["node:*"] },
   "services/grpc": {

@@ -32,6 +32,7 @@ import { SimNode } from "./model/sim-node.ts";
 import { peersSeenFrom } from "./model/sim-presence.ts";
 import { SimRandom } from "./model/sim-random.ts";
 import { StreamClients } from "./model/stream-clients.ts";
+import { TransactionClients } from "./model/transaction-clients.ts";
 import { NOBODY, World } from "./model/world.ts";
 import { runTurns } from "./turn-run.ts";
 
@@ -183,7 +184,8 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   );
   const kvClients = new KvClients(env, nodes, tally);
   // The other runs keep their quiet periods, in which the cluster rests.
-  const streamClients = seed % 3 === 0 ? [new StreamClients(env, nodes, tally)] : [];
+  const transactions = seed % 3 === 0 ? new TransactionClients(env, nodes, tally) : null;
+  const busyClients = transactions === null ? [] : [new StreamClients(env, nodes, tally), transactions];
   const chaos = new Chaos({
     world,
     random: random.fork(),
@@ -203,7 +205,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     nodes,
     clients: [...clients, ...objectClients],
     watchers,
-    followers: [kvClients, ...streamClients],
+    followers: [kvClients, ...busyClients],
     clientOptions,
     objects,
     replicas,
@@ -216,8 +218,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     log: (text) => write("world ", text),
   });
   for (const node of nodes) node.start();
-  for (const client of [...clients, ...objectClients, ...watchers, kvClients, ...streamClients])
-    client.start();
+  for (const client of [...clients, ...objectClients, ...watchers, kvClients, ...busyClients]) client.start();
   chaos.start();
   new SpaceChaos({
     world,
@@ -261,7 +262,11 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   const error =
     end.kind === "violation"
       ? end.error
-      : (earlyError ?? historyFault([history, objectHistory]) ?? kvClients.historyFault());
+      : (earlyError ??
+        historyFault([history, objectHistory]) ??
+        kvClients.historyFault() ??
+        transactions?.historyFault() ??
+        null);
   return {
     seed,
     violation: error === null ? null : describe(error),

@@ -1,11 +1,13 @@
 import { isPlainInsert, notUtf8 } from "../../core/datastore/split-script.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
 import { readSqlShape } from "../../core/store/sql/sql-shape.ts";
+import { parseControl } from "../../core/store/sql/transaction-sql.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { printData, printNote, UsageError } from "../command.ts";
+import { printNote, UsageError } from "../command.ts";
 import { ScriptDatabase } from "./local-sqlite.ts";
-import { type SqlRequest, SqlScript } from "./sql-script.ts";
-import { printResults, runAndPrint, type SqlShell } from "./sql-shell.ts";
+import { SqlConnection } from "./sql-connection.ts";
+import { isFrame, type SqlRequest, SqlScript } from "./sql-script.ts";
+import { printOwn, printResults, runAndPrint, type SqlShell } from "./sql-shell.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
 
 /** Executes a script of any size and stops at the first error. */
@@ -76,7 +78,7 @@ export class ScriptRunner {
       throw new UsageError(
         `${dotCommand} only works at the interactive prompt: run \`trivet sql\` without a statement`,
       );
-    const isOneByOne = this.#script.awaited === null;
+    const isOneByOne = !this.#script.isCollecting;
     const before = this.#drop === null ? [] : [this.#drop];
     this.#drop = null;
     const next = sql === null ? [] : [sql];
@@ -96,6 +98,7 @@ export class ScriptRunner {
     }
     await this.#flush();
     if (part !== undefined) return this.#runLong(request);
+    if (request.isInteractive) return this.#runInteractive(statements);
     try {
       await this.#runOne(request);
     } catch (error) {
@@ -131,8 +134,18 @@ export class ScriptRunner {
     });
   }
 
+  async #runInteractive(statements: readonly string[]): Promise<void> {
+    const connection = new SqlConnection(this.#shell.client);
+    const results = await connection.run(statements).finally(() => connection.rollBack());
+    printOwn(
+      this.#shell,
+      results.filter((_, nth) => !isFrame(statements[nth] ?? "")),
+    );
+    this.#hasWritten ||= statements.some((sql) => parseControl(sql)?.kind === "commit");
+  }
+
   async #runLong({ statements, lines = [], part }: SqlRequest): Promise<void> {
-    const { client, mode, isJson } = this.#shell;
+    const { client } = this.#shell;
     if (this.#database === null) {
       this.#database = await ScriptDatabase.create(client.apis);
     }
@@ -142,9 +155,7 @@ export class ScriptRunner {
     }
     if (part === "more") return;
     this.#line = 0;
-    const results = [{ rows_affected: await this.#database.send(client.apis) }];
-    if (isJson) printData([JSON.stringify({ results })]);
-    else printResults(results, mode);
+    printOwn(this.#shell, [{ rows_affected: await this.#database.send(client.apis) }]);
     this.#hasWritten = true;
     await this.#database.remove();
     this.#database = null;

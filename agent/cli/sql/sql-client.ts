@@ -23,6 +23,13 @@ const GRACE_MS = 3_000;
 /** An agent returns at most 8 MiB of values, but their JSON can be many times larger. */
 const RESULT_BYTES_MAX = 128 * 1024 * 1024;
 
+interface Post {
+  readonly parameters?: Readonly<Record<string, string>>;
+  readonly body?: object;
+  readonly retry: RetryPolicy;
+  readonly signal?: AbortSignal | undefined;
+}
+
 /** Runs requests on the cluster one at a time. Writes use a session, so a write that is resent after a lost response applies only once. */
 export class SqlClient {
   readonly apis: readonly ApiAddress[];
@@ -32,7 +39,6 @@ export class SqlClient {
   #ordered: readonly ApiAddress[] | null = null;
   #session: number | null = null;
   #sequence = 0;
-  #signal: AbortSignal | undefined;
 
   /** `level` is the read consistency level. Without it, the API's default applies. */
   constructor(apis: readonly ApiAddress[], timeoutMs: number, level?: string) {
@@ -49,8 +55,7 @@ export class SqlClient {
     request: SqlRequest,
     signal?: AbortSignal,
   ): Promise<{ readonly results: readonly SqlResult[]; readonly text: string }> {
-    this.#signal = signal;
-    const response = await this.#send(request);
+    const response = await this.#send(request, signal);
     const { status, text } = response;
     const body = status === 200 ? parseJson(text) : null;
     if (!isResults(body) || body.results.length === 0) {
@@ -74,42 +79,43 @@ export class SqlClient {
     return isResults(body) && body.results.every(({ error }) => error === undefined) ? body.results : null;
   }
 
-  async #send({ statements, isTransaction }: SqlRequest): Promise<ApiResponse> {
-    // An invalid statement is sent as a write, and the node reports the error.
-    if (statements.every(isReadOnly))
-      return this.#post("/db/query", this.#level ? { level: this.#level } : {}, statements, "safe");
-    this.#session ??= await this.#openSession();
-    this.#sequence++;
-    const guard = { session: String(this.#session), sequence: String(this.#sequence) };
-    const parameters = isTransaction ? { ...guard, transaction: "true" } : guard;
-    return this.#post("/db/execute", parameters, statements, "idempotent");
-  }
-
-  async #openSession(): Promise<number> {
-    const response = await this.#post("/db/session", {}, [], "safe");
-    const { session } = parseResponse(response);
-    if (typeof session !== "number") throw errorFromResponse(response);
-    return session;
-  }
-
-  async #post(
-    path: string,
-    parameters: Readonly<Record<string, string>>,
-    statements: readonly string[],
-    retry: RetryPolicy,
-  ): Promise<ApiResponse> {
+  /** Sends JSON to the agent that has responded last, or else to another one. Rejects like `requestApi`. */
+  async post(path: string, { parameters, body, retry, signal }: Post): Promise<ApiResponse> {
     const apis = this.#ordered ?? (await responsiveFirst(this.apis));
     const query = new URLSearchParams({ timeout: `${this.#timeoutMs}ms`, ...parameters });
     const response = await requestApi(apis, {
       path: `${path}?${query}`,
-      body: statements.length === 0 ? "" : JSON.stringify(statements),
+      body: body === undefined ? "" : JSON.stringify(body),
       timeoutMs: this.#timeoutMs + GRACE_MS,
       responseBytesMax: RESULT_BYTES_MAX,
       retry,
-      signal: this.#signal,
+      signal,
     });
     this.#ordered = rotateTo(response.api, apis);
     return response;
+  }
+
+  async #send({ statements: body, isTransaction }: SqlRequest, signal?: AbortSignal): Promise<ApiResponse> {
+    // An invalid statement is sent as a write, and the node reports the error.
+    if (body.every(isReadOnly))
+      return this.post("/db/query", {
+        parameters: this.#level ? { level: this.#level } : {},
+        body,
+        retry: "safe",
+        signal,
+      });
+    this.#session ??= await this.#openSession(signal);
+    this.#sequence++;
+    const guard = { session: String(this.#session), sequence: String(this.#sequence) };
+    const parameters = isTransaction ? { ...guard, transaction: "true" } : guard;
+    return this.post("/db/execute", { parameters, body, retry: "idempotent", signal });
+  }
+
+  async #openSession(signal?: AbortSignal): Promise<number> {
+    const response = await this.post("/db/session", { retry: "safe", signal });
+    const { session } = parseResponse(response);
+    if (typeof session !== "number") throw errorFromResponse(response);
+    return session;
   }
 }
 

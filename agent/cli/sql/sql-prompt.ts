@@ -5,16 +5,19 @@ import { type CompleterResult, createInterface, type Interface } from "node:read
 import { didYouMean } from "../../core/config/config-error.ts";
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { printable } from "../../platform/text/text.ts";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { messageOf } from "../../platform/trivet-error.ts";
 import { printData, printLines, printNote, UsageError } from "../command.ts";
 import { SQL_MODES, type SqlMode } from "../sql-mode.ts";
 import { fetchBackup } from "../whole-database.ts";
-import { SqlScript } from "./sql-script.ts";
-import { runAndPrint, type SqlShell } from "./sql-shell.ts";
+import { SqlConnection } from "./sql-connection.ts";
+import { printOwn, runAndPrint, type SqlShell } from "./sql-shell.ts";
 import { isBlankSql, splitStatements } from "./sql-text.ts";
 
 const PROMPT = "trivet> ";
+/** As in psql, an asterisk marks an open transaction. */
+const PROMPT_IN_TRANSACTION = "trivet*> ";
 const PROMPT_MORE = "   ...> ";
+const ROLLED_BACK = "The transaction was rolled back.";
 /** Kept short, because the terminal accepts no input while a completion waits for the cluster. */
 const COMPLETION_TIMEOUT_MS = 2_000;
 
@@ -48,7 +51,7 @@ export class SqlPrompt {
   #shell: SqlShell;
   readonly #terminal: Interface;
   #history: readonly string[] = readHistory();
-  readonly #script = new SqlScript(printNote);
+  readonly #connection: SqlConnection;
   #pending = "";
   #hasQuit = false;
   /** Aborts the running statements. Null while the prompt is idle. */
@@ -56,6 +59,7 @@ export class SqlPrompt {
 
   constructor(shell: SqlShell) {
     this.#shell = shell;
+    this.#connection = new SqlConnection(shell.client);
     this.#terminal = createInterface({
       input: process.stdin,
       output: process.stdout,
@@ -69,7 +73,7 @@ export class SqlPrompt {
     this.#terminal.on("history", (history) => {
       this.#history = history;
     });
-    this.#terminal.on("SIGINT", () => this.#interrupt());
+    this.#terminal.on("SIGINT", () => void this.#interrupt());
   }
 
   /** Resolves when the user quits. */
@@ -79,16 +83,17 @@ export class SqlPrompt {
     for await (const line of terminal) {
       await this.#take(line).catch(printError);
       if (this.#hasQuit) break;
-      terminal.setPrompt(this.#pending === "" ? PROMPT : PROMPT_MORE);
+      terminal.setPrompt(this.#prompt);
       terminal.prompt();
     }
-    try {
-      const rest = this.#script.end();
-      if (rest !== null) await runAndPrint(this.#shell, rest);
-    } catch (error) {
-      printError(error);
-    }
+    if (this.#connection.isInTransaction) printNote(ROLLED_BACK);
+    await this.#connection.rollBack();
     writeHistory(this.#history);
+  }
+
+  get #prompt(): string {
+    if (this.#pending !== "") return PROMPT_MORE;
+    return this.#connection.isInTransaction ? PROMPT_IN_TRANSACTION : PROMPT;
   }
 
   /** Resolves with the first column of a query's result. */
@@ -123,13 +128,9 @@ export class SqlPrompt {
     this.#running = null;
   }
 
-  /** Runs one statement. Inside a transaction, statements are queued until COMMIT, because a transaction cannot span requests. */
   async #run(sql: string, signal: AbortSignal): Promise<void> {
-    const request = this.#script.take(sql);
-    const { awaited } = this.#script;
-    if (request?.part !== undefined) throw tooLongToType();
-    if (request !== null) await runAndPrint(this.#shell, request, signal);
-    else process.stdout.write(awaited === null ? "nothing to execute\n" : `queued until ${awaited}\n`);
+    if (this.#connection.isNeededFor(sql)) printOwn(this.#shell, await this.#connection.run([sql], signal));
+    else await runAndPrint(this.#shell, { statements: [sql], isTransaction: false }, signal);
   }
 
   async #runDotCommand(name: string, operand: string): Promise<void> {
@@ -147,8 +148,8 @@ export class SqlPrompt {
     }
   }
 
-  /** Handles Ctrl-C with the first action that applies: abort the statement, clear the input, discard the transaction, or quit. */
-  #interrupt(): void {
+  /** Handles Ctrl-C with the first action that applies: abort the statement, clear the input, roll back, or quit. */
+  async #interrupt(): Promise<void> {
     if (this.#running !== null) {
       process.stdout.write("\n");
       this.#running.abort();
@@ -156,15 +157,14 @@ export class SqlPrompt {
     }
     const terminal = this.#terminal;
     const isTyping = this.#pending !== "" || terminal.line !== "";
-    const { awaited } = this.#script;
-    if (!isTyping && awaited === null) {
+    if (!isTyping && !this.#connection.isInTransaction) {
       terminal.close();
       return;
     }
-    if (!isTyping) this.#script.forget();
+    if (!isTyping) await this.#connection.rollBack();
     this.#pending = "";
-    process.stdout.write(isTyping ? "\n" : "\nTransaction discarded.\n");
-    terminal.setPrompt(PROMPT);
+    process.stdout.write(isTyping ? "\n" : `\n${ROLLED_BACK}\n`);
+    terminal.setPrompt(this.#prompt);
     // Clear the current line by sending Ctrl-U.
     terminal.write(null, { ctrl: true, name: "u" });
     terminal.prompt();
@@ -193,13 +193,6 @@ function schemaQuery(table: string): string {
 
 function printError(error: unknown): void {
   printNote(messageOf(error));
-}
-
-function tooLongToType(): TrivetError {
-  return new TrivetError(
-    "too-large",
-    "The transaction is too large for the prompt and was not applied. Run it from a file: `trivet sql < FILE`.",
-  );
 }
 
 const LINES_MAX = 1_000;

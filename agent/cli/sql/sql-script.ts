@@ -2,7 +2,8 @@ import { joinInserts } from "../../core/datastore/split-script.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../core/store/data/limits.ts";
 import { parseScopedPragma, readScopedPragma, type ScopedPragma } from "../../core/store/sql/pragma-check.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
-import { FRAME, readSqlShape, restoresStatistics, type SqlShape } from "../../core/store/sql/sql-shape.ts";
+import { readSqlShape, restoresStatistics, type SqlShape } from "../../core/store/sql/sql-shape.ts";
+import { parseControl } from "../../core/store/sql/transaction-sql.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 const HOW_TO_LOAD =
@@ -16,6 +17,8 @@ export interface SqlRequest {
   readonly repeated?: number;
   /** True if several INSERTs were merged into one statement. */
   readonly isJoined?: true;
+  /** Set if the statements need a `SqlConnection`, because they use savepoints or are rolled back. They then include BEGIN and its end. */
+  readonly isInteractive?: true;
   /** Set if the transaction is too large for one request and is split into parts. The final part is `last`. */
   readonly part?: "more" | "last";
   /** The line on which each statement ends. Set only together with `part`. */
@@ -23,11 +26,12 @@ export interface SqlRequest {
 }
 
 /**
- * Groups the statements of a script, such as the output of `sqlite3 .dump`, into requests. Everything from BEGIN to COMMIT is one request,
- * because a transaction cannot span requests. Everything from PRAGMA foreign_keys=OFF until it is set to ON (or the script ends) is also
+ * Groups the statements of a script, such as the output of `sqlite3 .dump`, into requests. Everything from BEGIN to COMMIT is one request.
+ * A script cannot react to results, so it gains nothing from sending them one by one. This way, slow input holds up no other writer, and
+ * the request can be retried. Everything from PRAGMA foreign_keys=OFF until it is set to ON (or the script ends) is also
  * one request, even if it contains transactions. A group that is too large for one request is returned in parts.
  *
- *     outside -- BEGIN --> in a transaction -- COMMIT, END: one request; ROLLBACK: none --> outside
+ *     outside -- BEGIN --> in a transaction -- COMMIT, END, ROLLBACK --> outside
  */
 export class SqlScript {
   readonly #onNote: (note: string) => void;
@@ -55,10 +59,9 @@ export class SqlScript {
     this.#onNote = onNote;
   }
 
-  /** The statement that would complete the open request, or null if no request is open. */
-  get awaited(): string | null {
-    if (this.#begunAt !== null) return "COMMIT";
-    return this.#areKeysOff ? "PRAGMA foreign_keys=ON" : null;
+  /** True while statements are being collected for one request. */
+  get isCollecting(): boolean {
+    return this.#begunAt !== null || this.#areKeysOff;
   }
 
   /**
@@ -79,13 +82,7 @@ export class SqlScript {
         this.#endTransaction(shape.verb);
         return this.#areKeysOff ? this.#add(sql) : this.#close();
       case "ROLLBACK":
-        // ROLLBACK TO refers to a savepoint. Pass it on, and the node will refuse it.
-        if (shape.tokens.findIndex((at) => shape.tokens.text(at).toUpperCase() === "TO") >= 0)
-          return this.#add(sql);
-        if (this.#isLong) throw rolledBack();
-        this.#undoFrom(this.#endTransaction(shape.verb));
-        this.#onNote("ROLLBACK: the transaction was not applied.");
-        return this.#areKeysOff ? null : this.#close();
+        return isSavepoint(sql) ? this.#add(sql) : this.#rollBack();
       case "PRAGMA":
         return this.#takePragma(sql, shape);
       default:
@@ -105,10 +102,20 @@ export class SqlScript {
     return isUnused ? { statements: left, isTransaction: true } : rest;
   }
 
-  /** Discards the queued statements. */
-  forget(): void {
-    this.#begunAt = null;
+  #rollBack(): SqlRequest | null {
+    if (this.#isLong) throw rolledBack();
+    const begunAt = this.#endTransaction("ROLLBACK");
+    this.#onNote("ROLLBACK: the transaction was not applied.");
+    // A transaction that is rolled back must still run if it has queries, whose results the user wants to see.
+    if (!this.#areKeysOff && this.#open().some(isReadOnly)) return this.#closeInteractive("ROLLBACK");
+    this.#undoFrom(begunAt);
+    return this.#areKeysOff ? null : this.#close();
+  }
+
+  #closeInteractive(end: "COMMIT" | "ROLLBACK"): SqlRequest {
+    const statements = this.#areKeysOff ? this.#open() : ["BEGIN", ...this.#open(), end];
     this.#reset();
+    return { statements, isTransaction: true, isInteractive: true };
   }
 
   #takePragma(sql: string, { tokens }: SqlShape): SqlRequest | null {
@@ -194,6 +201,7 @@ export class SqlScript {
 
   #close(): SqlRequest | null {
     const all = this.#collected ?? [];
+    if (!this.#isLong && all.some(isSavepoint)) return this.#closeInteractive("COMMIT");
     const isJoined = all.length > STATEMENTS_MAX;
     const statements = isJoined ? joinInserts(all) : all;
     const isLong = this.#isLong || statements.length > STATEMENTS_MAX || this.#bytes > REQUEST_BYTES_MAX;
@@ -206,8 +214,6 @@ export class SqlScript {
           ...(isJoined && { isJoined: true as const }),
         };
     this.#reset();
-    // This PRAGMA lasts only until the end of the transaction.
-    this.#held.delete("defer_foreign_keys");
     return !isLong && statements.every(isFrame) ? null : request;
   }
 
@@ -218,12 +224,18 @@ export class SqlScript {
     this.#repeated = 0;
     this.#isLong = false;
     this.#areKeysOff = false;
+    // This PRAGMA lasts only until the end of the transaction.
+    this.#held.delete("defer_foreign_keys");
   }
+}
+
+function isSavepoint(sql: string): boolean {
+  return "name" in (parseControl(sql) ?? {});
 }
 
 /** Whether `sql` does nothing by itself: it is transaction control, or a PRAGMA that only affects the other statements of its request. */
 export function isFrame(sql: string): boolean {
-  return parseScopedPragma(sql) !== null || FRAME.includes(readSqlShape(sql, 2).verb);
+  return parseScopedPragma(sql) !== null || parseControl(sql) !== null;
 }
 
 /** Whether `sql` is valid and read-only. */

@@ -1,4 +1,5 @@
 import { once } from "node:events";
+import { type JsonValue, writeJson } from "../../platform/encoding/write-json.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { printData } from "../command.ts";
 import { formatResult, type SqlMode, type SqlResult } from "../sql-mode.ts";
@@ -26,6 +27,12 @@ export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?:
     if (shell.mode === "csv") return printAll(querySnapshot(sql, shell.client.apis), "csv");
     throw new TrivetError(cause.code, `${cause.message} Use --mode csv to get the full result.`, { cause });
   }
+}
+
+/** Prints results that have not come from `runAndPrint`, in the same form. */
+export function printOwn(shell: SqlShell, results: readonly SqlResult[]): void {
+  if (shell.isJson) printData([writeJson({ results } as JsonValue)]);
+  else printResults(results, shell.mode);
 }
 
 export function printResults(results: readonly SqlResult[], mode: SqlMode): void {

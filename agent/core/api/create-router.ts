@@ -2,8 +2,9 @@ import type { IncomingMessage } from "node:http";
 import { isSecretKind } from "../membership/own-kinds.ts";
 import { type AgentScore, type AgentStatus, checkReadiness } from "../status/agent-status.ts";
 import { type ServiceRoute, Services } from "../status/service.ts";
+import { HranaHandler } from "./hrana/hrana-handler.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
-import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
+import { type ApiResponse, JSON_HEADERS, json, PIPELINE_PATH } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";
 import { BackupHandler } from "./routes/backup-handler.ts";
 import { addClusterRoutes, type ClusterRoutesOptions } from "./routes/cluster-routes.ts";
@@ -58,6 +59,11 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   const unified = orLeader((request) => sql.run(api, request, "request"));
   router.route("/db/request", write, unified);
   router.route("/db/session", write, (request) => sql.openSession(api, request));
+
+  // The handler requires the writer role for statements that write.
+  const hrana = new HranaHandler(api);
+  router.route(PIPELINE_PATH, { POST: "reader" }, (request) => hrana.handle(request));
+  router.route("/v2", read, () => json({}));
 
   // Replacing the whole database requires more than the writer role.
   router.route("/db/load", { POST: "local" }, orLeader(upload("any")));

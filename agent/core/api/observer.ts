@@ -63,6 +63,10 @@ export class Observer {
     return {
       execute: (statements, options) => this.#time(writes, () => sql.execute(statements, options)),
       query: (query, options) => this.#time(reads, () => sql.query(query, options)),
+      transact: (request, options) =>
+        request.kind === "commit"
+          ? this.#time(writes, () => sql.transact(request, options))
+          : sql.transact(request, options),
       openSession: (options) => sql.openSession(options),
     };
   }

@@ -1,5 +1,6 @@
 import type { Deadline } from "../replica/deadline.ts";
 import type { Proposal } from "../replica/proposal.ts";
+import type { TransactionRequest, TransactionResponse } from "../replica/transaction-request.ts";
 import type { KvReadRequest, Space } from "../store/data/kv.ts";
 import type { KeyRange } from "../store/data/kv-messages.ts";
 import type { ObjectReadRequest } from "../store/data/objects.ts";
@@ -20,6 +21,8 @@ import type { StreamState } from "./stream-service.ts";
 export interface Datastore {
   /** Replicates a request through the leader and applies it at most once. Rejects like `SqlService.execute`. */
   write(command: Proposal, deadline: Deadline): Promise<CommandResult>;
+  /** See `SqlService.transact`. */
+  transact(request: TransactionRequest, deadline: Deadline): Promise<TransactionResponse>;
   /** Reads from a replica that is as current as the level requires. Rejects like `SqlService.query`, or with a `KvError` code. */
   read<Request extends DatastoreRequest>(
     request: Request,
@@ -96,6 +99,7 @@ export function routedDatastore(whenServed: (deadline: Deadline) => Servers | Pr
   };
   return {
     write: (command, deadline) => route(deadline, ({ writer }) => writer.write(command, deadline)),
+    transact: (request, deadline) => route(deadline, ({ writer }) => writer.transact(request, deadline)),
     read: (request, options) => route(options.deadline, ({ reader }) => reader.read(request, options)),
     watch: (filter, from, options) =>
       route(options.deadline, ({ reader }) => reader.watch(filter, from, options)),

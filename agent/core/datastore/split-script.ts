@@ -3,6 +3,7 @@ import { isShortSql } from "../replica/parse-queue.ts";
 import { STATEMENTS_MAX, TOKENS_MAX } from "../store/data/limits.ts";
 import type { SqlStatement } from "../store/data/types.ts";
 import { parseScopedPragma } from "../store/sql/pragma-check.ts";
+import { splitString } from "../store/sql/split-strings.ts";
 import { checkStatement } from "../store/sql/sql-check.ts";
 import { FRAME, readSqlShape, splitStatements } from "../store/sql/sql-shape.ts";
 import { tokenizeSql } from "../store/sql/sql-tokens.ts";
@@ -65,7 +66,7 @@ const WRITE = /^\s*(?:insert|replace|update|delete|create|drop|alter)\b/i;
  */
 export function areReads(statements: readonly SqlStatement[]): boolean {
   if (statements.some(({ sql }) => WRITE.test(sql)) || !isShortSql(statements)) return false;
-  return statements.every(({ sql }) => {
+  return statements.flatMap(splitString).every(({ sql }) => {
     const check = checkStatement(sql);
     return !check.ok || check.isReadOnly;
   });

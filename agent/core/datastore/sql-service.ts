@@ -1,3 +1,4 @@
+import type { TransactionRequest, TransactionResponse } from "../replica/transaction-request.ts";
 import type { StoreSnapshot } from "../store/data/snapshot.ts";
 import type { CommandResult, Query, QueryResponse, SessionGuard, SqlStatement } from "../store/data/types.ts";
 import type { BackupOptions, BackupPart } from "../store/store.ts";
@@ -36,6 +37,11 @@ export interface SqlService {
   execute(statements: readonly SqlStatement[], options: ExecuteOptions): Promise<CommandResult>;
   /** Never changes data. Rejects with `no-leader`, `timeout`, `stopping`, `overloaded`, or like `Store.query`. */
   query(query: Query, options: QueryOptions): Promise<QueryResponse>;
+  /**
+   * Sends one request of an interactive transaction to the leader. `SqlConnection` is the usual way to use it. Rejects like `execute`, or
+   * with `transaction-aborted`. Only a `commit` can have been applied. If its response is lost, it asks the next leader until the deadline.
+   */
+  transact(request: TransactionRequest, options: SqlOptions): Promise<TransactionResponse>;
   /** Resolves with the ID of a new session, which is valid on all nodes. Rejects like `query` at level `strong`. */
   openSession(options: SqlOptions): Promise<number>;
 }

@@ -64,6 +64,15 @@ export function proposalsOf(submission: Submission): readonly Proposal[] {
   return submission.kind === "batch" ? submission.writes : [submission];
 }
 
+/** True if a command changes the user's tables, and so must wait for the open transaction. That transaction's own commit does not. */
+export function needsWriteLock(submission: Submission): boolean {
+  return proposalsOf(submission).some((proposal) =>
+    proposal.kind === "sql"
+      ? !isEmpty(proposal) && !proposal.transcript
+      : proposal.kind === "load" && proposal.chunk === null,
+  );
+}
+
 export function mayChangeSchema(proposal: Proposal): boolean {
   if (proposal.kind === "load") return proposal.chunk === null;
   if (proposal.kind === "stream") return changesTriggers(proposal.request);

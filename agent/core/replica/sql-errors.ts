@@ -24,7 +24,7 @@ export function isOverloaded(error: unknown): boolean {
 }
 
 /** True if the code means that the session no longer records whether an earlier attempt of the write was applied. */
-function isForgotten(code: ErrorCode): boolean {
+export function isForgotten(code: string): boolean {
   return code === "session-expired" || code === "session-stale";
 }
 

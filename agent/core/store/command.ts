@@ -18,7 +18,7 @@ import { OBJECT_KEY, STATEMENTS } from "./data/codecs.ts";
 import { KV_METHODS } from "./data/kv.ts";
 import type { ObjectWrite } from "./data/objects.ts";
 import { STREAM_REQUEST } from "./data/stream-request.ts";
-import type { Command, LoadCommand, SessionGuard, Write } from "./data/types.ts";
+import type { Command, LoadCommand, SessionGuard, Transcript, Write } from "./data/types.ts";
 
 export const SEED_BYTES = 16;
 
@@ -26,8 +26,12 @@ export const SEED_BYTES = 16;
 export type UnstampedCommand<Each = Command> = Each extends Command ? Omit<Each, "timeMs" | "seed"> : never;
 
 const positive = where(uint, "a number from 1", (value) => value > 0);
-const guard = struct<SessionGuard>({ id: where(int, "a session id", (id) => id !== 0), sequence: positive });
-const session = nullable(guard);
+/** The codec for `SessionGuard`. */
+export const GUARD = struct<SessionGuard>({
+  id: where(int, "a session id", (id) => id !== 0),
+  sequence: positive,
+});
+const session = nullable(GUARD);
 const revision = checked<number | "any">(
   "a revision",
   (value) => value === "any" || (Number.isSafeInteger(value) && Number(value) >= 0),
@@ -38,15 +42,17 @@ const objectWrite = union<ObjectWrite>({
   require: { key: OBJECT_KEY, revision },
   compact: { revision: uint },
 });
+const seed = where(bytes, `a seed of ${SEED_BYTES} bytes`, ({ length }) => length === SEED_BYTES);
+const transcript = optional(struct<Transcript>({ timeMs: uint, seed, digest: bytes }));
 const write = union<Write>({
-  sql: { session, transaction: bool, statements: STATEMENTS },
+  sql: { session, transaction: bool, statements: STATEMENTS, transcript },
   kv: { method: oneOf(KV_METHODS), request: bytes },
   stream: { request: STREAM_REQUEST },
 });
 
 const UNSTAMPED: Variants<UnstampedCommand> = {
   load: {
-    session: guard,
+    session: GUARD,
     chunk: nullable(bytes),
     adds: optional(oneOf([true])),
     keysChunk: optional(nullable(bytes)),
@@ -60,8 +66,6 @@ const UNSTAMPED: Variants<UnstampedCommand> = {
 
 /** The codec for a command that is forwarded to the leader. */
 export const UNSTAMPED_COMMAND = union<UnstampedCommand>(UNSTAMPED);
-
-const seed = where(bytes, `a seed of ${SEED_BYTES} bytes`, ({ length }) => length === SEED_BYTES);
 
 /** The codec for a command in the Raft log. */
 export const COMMAND = union<Command>({

@@ -5,13 +5,16 @@ import type { StreamView } from "./data/stream.ts";
 import type {
   BatchCommand,
   CommandResult,
+  DraftStatement,
   LogPosition,
   Query,
   QueryResponse,
   ResponseTo,
   ResultDigest,
   SessionGuard,
+  SqlStatement,
   SqlWrite,
+  Stamp,
   StateRequest,
   StoredConfiguration,
   StoreEntry,
@@ -49,6 +52,21 @@ export interface DryRunOptions extends StoreQueryOptions {
   readonly blockedMs: () => number;
   /** True if the deadline of the write at this position has passed. The store does not let a late write hold up the others. */
   readonly isLate: (nth: number) => boolean;
+}
+
+/**
+ * An interactive transaction in the store: a dry run that stays open. No other call sees its changes. It is never committed, because its
+ * statements reach the data through the log. The caller must keep other SQL writes from being applied until it calls `close`.
+ */
+export interface Draft {
+  /**
+   * Runs statements in order, and resolves with their results. The results end after the first error, or once they are large, and the rest
+   * of the statements have then not run. Rejects with the errors of `Store.dryRun`, after which the draft must be closed.
+   */
+  run(statements: readonly DraftStatement[], options: Omit<DryRunOptions, "isLate">): Promise<CommandResult>;
+  /** The logged statements that have run so far. */
+  readonly logged: readonly SqlStatement[];
+  close(): void;
 }
 
 export interface DryRunResult {
@@ -124,6 +142,8 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore {
    * much memory, `disk-full` if it violates `mayGrow`, `store-busy` if it could not start in time, or the error that stopped the store.
    */
   dryRun(batches: readonly BatchCommand<SqlWrite>[], options: DryRunOptions): Promise<DryRunResult>;
+  /** Begins an interactive transaction on the applied state. Only one may be in use at a time. */
+  openDraft(stamp: Stamp): Draft;
   /** True if a command with `session` would be skipped at `timeMs`, because it is a retry or the session expired. Rejects like `query`. */
   hasResponse(session: SessionGuard, timeMs: number, options: StoreQueryOptions): Promise<boolean>;
   /**

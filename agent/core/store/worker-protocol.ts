@@ -5,11 +5,14 @@ import type { PinnedState, SnapshotFileName } from "./data/snapshot.ts";
 import type {
   BatchCommand,
   CommandResult,
+  DraftStatement,
   LogPosition,
   Query,
   QueryResponse,
   SessionGuard,
+  SqlStatement,
   SqlWrite,
+  Stamp,
   StatementResult,
   StateRequest,
   StateResponse,
@@ -31,6 +34,8 @@ export interface WorkerMethods {
   readState(request: StateRequest): StateResponse;
   hasResponse(session: SessionGuard, timeMs: number): boolean;
   dryRun(options: DryRun): void;
+  /** Returns null if this worker lacks the draft's earlier statements. */
+  runDraft(step: DraftStep): DraftResults | null;
   /** This method and the following ones are documented in `StateMachine` and `PageGuard`. */
   checkpoint(vacuumPages: number): LogPosition;
   pin(): PinnedState;
@@ -49,7 +54,12 @@ export function isRead(method: Method): method is ReadMethod {
 
 /** True for calls that change nothing. Only these can be cancelled, and only these can return an error while the store keeps running. */
 export function isCancellable(method: Method): boolean {
-  return isRead(method) || method === "dryRun";
+  return isRead(method) || isTrial(method);
+}
+
+/** True for calls that run writes and roll them back. */
+export function isTrial(method: Method): boolean {
+  return method === "dryRun" || method === "runDraft";
 }
 
 /** Creates the error for a read or dry run that made SQLite or the worker thread fail. */
@@ -66,6 +76,22 @@ export interface DryRun {
   readonly limit: DryRunLimit;
   /** Holds the number of writes before the last one that the worker started. It is shared memory, so it outlives the worker. */
   readonly started: Int32Array;
+}
+
+/** See `Draft.run`. */
+export interface DraftStep {
+  readonly id: number;
+  readonly stamp: Stamp;
+  /** The statements that were logged before this step. Omitted if the worker should have them from the earlier steps. */
+  readonly earlier?: readonly SqlStatement[];
+  readonly statements: readonly DraftStatement[];
+  readonly limit: DryRunLimit;
+}
+
+export interface DraftResults {
+  readonly results: CommandResult;
+  /** The time spent on replaying the earlier statements. */
+  readonly replayMs: number;
 }
 
 /** IDs are consecutive, and start at 1. */

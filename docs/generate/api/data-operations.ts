@@ -216,6 +216,45 @@ export const SQL_OPERATIONS: readonly Operation[] = [
     response: json(shape("", { session: integer("The session's id.") })),
   },
   {
+    route: "POST /v2/pipeline",
+    role: "reader",
+    id: "pipeline",
+    description:
+      "Serves libSQL's drivers, with version 2 of [Hrana over HTTP](https://github.com/tursodatabase/libsql/blob/main/docs/HTTP_V2_SPEC.md). A [transaction](../sql.md#transactions) can span requests, and each request may go to any node. A statement that writes needs the role `writer`. The request `describe` is not supported.",
+    parameters: {
+      timeout: text(
+        "The time limit for each statement, as a duration. The default is the setting `query-timeout-ms` or `request-timeout-ms`. For a schema change, and for a transaction's first statement, it is `request-timeout-max-ms`.",
+      ),
+    },
+    body: json(
+      shape("", {
+        baton: optional(nullable(text("The baton of the last response, or null to open a connection."))),
+        requests: list("Hrana's requests, in the order in which they run.", { type: "object" }),
+      }),
+    ),
+    response: json(
+      shape("", {
+        baton: nullable(text("The connection's state, for the next request. Null once it is closed.")),
+        base_url: nullable(text("Always null.")),
+        results: list(
+          "One result for each request. An error also has a `trivet_code` from [Error codes](errors.md).",
+          { type: "object" },
+        ),
+      }),
+    ),
+    example: [
+      `curl 127.0.0.1:4001/v2/pipeline -d '{"requests": [{"type": "execute", "stmt": {"sql": "SELECT 250 AS cents"}}, {"type": "close"}]}'`,
+      '{"baton":null,"base_url":null,"results":[{"type":"ok","response":{"type":"execute","result":{"cols":[{"name":"cents","decltype":null}],"rows":[[{"type":"integer","value":"250"}]],"affected_row_count":0,"last_insert_rowid":null}}},{"type":"ok","response":{"type":"close"}}]}',
+    ],
+  },
+  {
+    route: "GET /v2",
+    role: "reader",
+    id: "probeHrana",
+    description: "Tells a libSQL driver that version 2 of Hrana is supported.",
+    response: json(shape("An empty object.", {})),
+  },
+  {
     route: "GET /db/backup",
     role: "reader",
     id: "backUp",

@@ -18,7 +18,7 @@ export const GROUPS: readonly (readonly [
 ])[] = [
   [
     "SQL",
-    "These routes are compatible with rqlite, whose parameters `qualify_columns`, `raft_index`, `vtypes` and `errors=v2` are rejected. [SQL and HTTP](../sql.md) is the guide.",
+    "The routes under `/v2` are compatible with libSQL. The others are compatible with rqlite, whose parameters `qualify_columns`, `raft_index`, `vtypes` and `errors=v2` are rejected. [SQL and HTTP](../sql.md) is the guide.",
     SQL_OPERATIONS,
   ],
   [

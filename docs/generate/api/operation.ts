@@ -1,5 +1,5 @@
 import type { Role } from "../../../agent/core/security/access-tokens.ts";
-import { boolean, type JsonSchema, named, shape, text } from "./schema.ts";
+import { boolean, type JsonSchema, named, optional, shape, text } from "./schema.ts";
 
 /** Schemas by media type. */
 export type Content = Readonly<Record<string, JsonSchema>>;
@@ -37,5 +37,8 @@ export const ERROR = named(
   shape("The reason why a request has failed.", {
     code: text("A stable code for programs. [Error codes](errors.md) lists them."),
     error: text("A message for a person, which may change between releases."),
+    message: optional(
+      text("The same as `error`. Only `POST /v2/pipeline` has it, because libSQL's drivers read this field."),
+    ),
   }),
 );

@@ -32,18 +32,16 @@ t.test("trivet sql at a terminal", async (t) => {
   await type("id INTEGER, what TEXT);", "ok");
   await type("INSERT INTO sale VALUES (7, 'tea');", "1 row affected");
   await type("SELECT * FROM sal;", "no such table: sal");
-  await type("BEGIN;", "queued until COMMIT");
-  await type("DELETE FROM sale;", "queued until COMMIT");
-  await type("ROLLBACK;", "nothing");
-  await type("PRAGMA foreign_keys=OFF;", "queued until PRAGMA foreign_keys=ON");
-  await type("DELETE FROM sale WHERE id = 8;", "queued until PRAGMA foreign_keys=ON");
-  await type("PRAGMA foreign_keys=ON;", "ok");
-  await type("PRAGMA foreign_keys=OFF;", "queued until PRAGMA foreign_keys=ON");
-  await type("DELETE FROM sale;", "queued until PRAGMA foreign_keys=ON");
-  terminal.stdin.write("\x03");
-  await until("what Ctrl-C does", DEADLINE_MS, async () =>
-    terminal.shown.includes("discarded") ? true : null,
-  );
+  await type("BEGIN;", "trivet*> ");
+  await type("DELETE FROM sale;", "1 row affected");
+  await type("SELECT count(*) + 40 AS n FROM sale;", "\r\n40\r\n");
+  t.strictSame(await agent.rows("SELECT id FROM sale"), [[7]], "nobody else sees the transaction's writes");
+  await type("ROLLBACK;", "trivet> ");
+  await type("PRAGMA foreign_keys=OFF;", "ok");
+  await type("BEGIN; UPDATE sale SET id = 8; SAVEPOINT a; DELETE FROM sale; ROLLBACK TO a;", "trivet*> ");
+  await type("UPDATE sale SET id = id - 1; COMMIT;", "trivet> ");
+  await type("BEGIN; DELETE FROM sale;", "trivet*> ");
+  await type("", "rolled back", "\x03");
   await type(".mode csv", "trivet> ");
   await type("SELECT * FROM sale;", "\r\n7,tea\r\n");
   await type("SELECT wh", "what", "\t");

@@ -2,7 +2,7 @@ import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { copyFile, mkdir, readdir, readFile, symlink, writeFile } from "node:fs/promises";
 import { createServer } from "node:http";
-import { dirname, join } from "node:path";
+import { join } from "node:path";
 import { promisify } from "node:util";
 import { chromium } from "playwright-core";
 import { type Test, t } from "tap";
@@ -36,6 +36,7 @@ t.test("every program in examples/ does what it says", async (t) => {
   const env = { ...process.env, TRIVET_API: url };
   const cwd = join(cluster.directory, "examples");
   await mkdir(cwd);
+  await symlink(pathOf(NPM_PACKAGES), join(cwd, "node_modules"));
   const names = await readdir(EXAMPLES);
   // One example writes to a table that another creates.
   for (const name of names.sort((a, b) => Number(a.endsWith(".sh")) - Number(b.endsWith(".sh")))) {
@@ -45,9 +46,7 @@ t.test("every program in examples/ does what it says", async (t) => {
     await t.test(name, async (t) => {
       needPrograms(program);
       let path = join(EXAMPLES, name);
-      if (name === "drizzle.mjs") {
-        // This package has too many dependencies to be a dependency of the project.
-        await symlink(dirname(pathOf(join(NPM_PACKAGES, "drizzle-orm"))), join(cwd, "node_modules"));
+      if (name.endsWith(".mjs")) {
         path = join(cwd, name);
         await copyFile(join(EXAMPLES, name), path);
       }

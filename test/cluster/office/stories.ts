@@ -1,6 +1,7 @@
 import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import type { Test } from "tap";
+import { HranaSession } from "../../harness/clients/hrana-session.ts";
 import { Company, type Engine, run, type Shop, series } from "../../harness/fleet/company.ts";
 import { needRoot } from "../../harness/programs.ts";
 
@@ -279,5 +280,40 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
     await company.postgres?.start();
     await until(TOTAL, "27000");
   });
+
+  await step(
+    "an interactive transaction arrives as a whole, and one that is rolled back never does",
+    async (t) => {
+      const [session, rows] = [
+        new HranaSession(() => shop.box),
+        "SELECT count(*) FROM stock WHERE count = -9",
+      ];
+      const insert = (first: number) =>
+        `${series(500)} INSERT INTO stock (sku, count, photo) SELECT 'x' || (i + ${first}), -9, randomblob(400) FROM n`;
+      await session.run(
+        "BEGIN",
+        insert(0),
+        "ROLLBACK",
+        "BEGIN",
+        insert(1_000),
+        "SAVEPOINT a",
+        insert(2_000),
+        "ROLLBACK TO a",
+        insert(3_000),
+      );
+      t.strictSame(await company.rows(rows), ["0"]);
+      await session.run("COMMIT");
+      const seen = new Set<string>();
+      await company.until("0421", async () => [...seen.add(`${await company.rows(rows)}`)].at(-1), "1000");
+      t.strictSame(
+        [...seen].filter((each) => each !== "0"),
+        ["1000"],
+      );
+      t.strictSame(
+        await company.rows("SELECT DISTINCT substr(sku, 1, 2) FROM stock WHERE count = -9 ORDER BY 1"),
+        ["x1", "x3"],
+      );
+    },
+  );
   return [company, shop, other];
 }

@@ -43,6 +43,10 @@ export class MemorySqlService implements SqlService {
     return parseStatements(json).map((statement) => this.#run(statement, "rows"));
   }
 
+  transact(): Promise<never> {
+    return Promise.reject(new Error("This service has no interactive transactions."));
+  }
+
   async openSession(options: { readonly timeoutMs: number }): Promise<number> {
     this.lastOptions = options;
     return 7;

@@ -433,7 +433,12 @@ t.test(
 
 t.test("trivet sql fails over to the next agent, and reports an unknown outcome", async (t) => {
   const refuse = (): Promise<never> => Promise.reject(new TrivetError("no-leader", "There is no leader."));
-  const leaderless = await startApi(t, { execute: refuse, query: refuse, openSession: refuse });
+  const leaderless = await startApi(t, {
+    execute: refuse,
+    query: refuse,
+    transact: refuse,
+    openSession: refuse,
+  });
   const reset = await startSilent(t, "reset");
   const url = await startApi(t);
   const apis = (...urls: string[]): string[] => urls.flatMap((api) => ["--api", api]);
@@ -456,7 +461,12 @@ t.test("trivet sql fails over to the next agent, and reports an unknown outcome"
   t.match(await runTrivet(["sql", ...apis(url), "SELECT count(*) AS n FROM a"]), { stdout: /\n1\n/ });
   const lost = (): Promise<never> =>
     Promise.reject(new TrivetError("outcome-unknown", "The answer got lost."));
-  const silent = await startApi(t, { execute: lost, query: lost, openSession: async () => 1 });
+  const silent = await startApi(t, {
+    execute: lost,
+    query: lost,
+    transact: lost,
+    openSession: async () => 1,
+  });
   t.match(
     await runTrivet(["sql", ...apis(silent, leaderless), "INSERT INTO a VALUES (2)"]),
     { code: 1, stdout: "", stderr: /may or may not have been applied/ },

@@ -40,6 +40,16 @@ export function endOfWrite(error: unknown): RequestEnd {
   return endAmong(error, WRITE_REFUSALS, DOUBTS);
 }
 
+/** Classifies the error of a statement on a `SqlConnection`, which may be a read or a write. */
+export function endOfTransaction(error: unknown): RequestEnd {
+  const refusals = [...READ_REFUSALS, ...WRITE_REFUSALS, "transaction-aborted"];
+  return endAmong(
+    error,
+    refusals.filter((code) => !DOUBTS.includes(code)),
+    DOUBTS,
+  );
+}
+
 /** Classifies the error of a membership change. Throws if a caller of `MemberChanges.change` must never see it. */
 export function endOfChange(error: unknown): RequestEnd {
   return endAmong(error, CHANGE_REFUSALS, DOUBTS);

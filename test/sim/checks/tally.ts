@@ -14,6 +14,7 @@ export const REQUEST_KINDS = [
   "kv range",
   "kv write",
   "page of kv changes",
+  "commit",
   "publish",
   "page of the stream",
   "change of members",

@@ -9,8 +9,10 @@ import {
   type CommandResult,
   type KvWrite,
   type LogPosition,
+  NOTHING_CHANGED,
   type ObjectsCommand,
   type SessionGuard,
+  type SqlStatement,
   type SqlWrite,
   type StoredConfiguration,
   type StoreEntry,
@@ -21,7 +23,7 @@ import {
 import { EMPTY_KV, type KvState, type ModelEvent, stepKv } from "../../harness/store/kv-model.ts";
 import type { Written } from "../checks/value-watch.ts";
 import type { WrongResults } from "../faults/wrong-results.ts";
-import { type KvOperation, operationOf } from "./kv-sql.ts";
+import { type ModelOperation, operationOf } from "./kv-sql.ts";
 import { type HistoryLimits, ModelObjects, type PackedObjects } from "./model-objects.ts";
 import { ModelSessions } from "./model-sessions.ts";
 
@@ -168,6 +170,12 @@ export class ModelFile {
     return this.#current.values.get(key) ?? null;
   }
 
+  /** Returns the results that these statements would have now. */
+  tryOut(statements: readonly SqlStatement[]): CommandResult {
+    const copy = { values: new Map(this.#current.values) };
+    return statements.map((statement) => runOperation(copy, operationOf(statement), []));
+  }
+
   apply(entry: StoreEntry, results: WrongResults | null = null): Effect {
     const effect = run(this.#current, entry, this.kind);
     const wrong = results?.replacementOf(effect.result) ?? null;
@@ -304,11 +312,15 @@ function runBatch(content: Content, { session, writes, timeMs, seed }: BatchComm
 
 function runSql(
   content: Content,
-  { session, statements }: SqlWrite,
+  { session, statements, transcript }: SqlWrite,
   timeMs: number,
   written: Written[],
 ): CommandResult {
-  const runAll = () => statements.map((statement) => runOperation(content, operationOf(statement), written));
+  const runAll = (): CommandResult => {
+    const results = statements.map((statement) => runOperation(content, operationOf(statement), written));
+    // The model ignores the digest. That check would hide some of the protocol's bugs, without making up for them.
+    return transcript ? [NOTHING_CHANGED] : results;
+  };
   return session === null ? runAll() : content.sessions.guard(session, timeMs, runAll);
 }
 
@@ -351,8 +363,8 @@ function moveDates(content: Content, ms: number): void {
 }
 
 function runOperation(
-  { values }: Content,
-  operation: KvOperation,
+  { values }: Pick<Content, "values">,
+  operation: ModelOperation,
   written: Written[],
 ): CommandResult[number] {
   const write = (value: string) => {
@@ -364,6 +376,9 @@ function runOperation(
       return rowsOf(values.get(operation.key) ?? null);
     case "put":
       write(operation.value);
+      return { kind: "changed", lastInsertId: 0, rowsAffected: 1 };
+    case "append":
+      values.set(operation.key, [values.get(operation.key) ?? [], operation.value].flat().join());
       return { kind: "changed", lastInsertId: 0, rowsAffected: 1 };
     case "cas": {
       const isEqual = (values.get(operation.key) ?? null) === operation.from;

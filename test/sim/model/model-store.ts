@@ -18,11 +18,13 @@ import { MESSAGE_BODY } from "../../../agent/core/store/data/stream.ts";
 import type {
   BatchCommand,
   CommandResult,
+  DraftStatement,
   LogPosition,
   Query,
   ResponseTo,
   ResultDigest,
   SessionGuard,
+  SqlStatement,
   SqlWrite,
   StateRequest,
   StateResponse,
@@ -32,6 +34,7 @@ import type {
 import { parseStatements } from "../../../agent/core/store/sql/parse-statements.ts";
 import type {
   ChangeListener,
+  Draft,
   DryRunOptions,
   DryRunResult,
   SchemaTraits,
@@ -166,6 +169,21 @@ export class ModelStore implements Store {
       };
     };
     return this.#work.do("read", dryRun, timeoutMs).catch((error: unknown) => ({ passed: 0, error }));
+  }
+
+  /** Each step replays the earlier ones on the current data, as a real draft does after an interruption. */
+  openDraft(): Draft {
+    const logged: SqlStatement[] = [];
+    const run = (statements: readonly DraftStatement[]): CommandResult => {
+      const results = this.#files.app.tryOut([...logged, ...statements]).slice(logged.length);
+      for (const { isLogged, ...statement } of statements) if (isLogged) logged.push(statement);
+      return results;
+    };
+    return {
+      logged,
+      run: (statements, { timeoutMs }) => this.#work.do("read", () => run(statements), timeoutMs),
+      close: () => undefined,
+    };
   }
 
   hasResponse(session: SessionGuard, timeMs: number, { timeoutMs }: StoreQueryOptions): Promise<boolean> {

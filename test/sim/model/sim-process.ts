@@ -95,6 +95,10 @@ export class SimProcess {
     return this.#member?.replica ?? null;
   }
 
+  get clock(): Clock {
+    return this.#clock;
+  }
+
   get #services(): DataServices | null {
     return this.#member && createServices(this.#member.datastore, this.#clock);
   }

@@ -5,6 +5,7 @@ import { MEMBERSHIP_MUTATIONS } from "./membership-mutations.ts";
 import type { Mutation } from "./mutation.ts";
 import { RAFT_MUTATIONS } from "./raft-mutations.ts";
 import { REPLICA_MUTATIONS } from "./replica-mutations.ts";
+import { TRANSACTION_MUTATIONS } from "./transaction-mutations.ts";
 import { TURN_MUTATIONS } from "./turn-mutations.ts";
 
 /** Bugs that are plausible in a home-grown replicated log. The simulator must find each of them. */
@@ -14,6 +15,7 @@ export const MUTATIONS: readonly Mutation[] = [
   ...REPLICA_MUTATIONS,
   ...MEMBERSHIP_MUTATIONS,
   ...KV_MUTATIONS,
+  ...TRANSACTION_MUTATIONS,
   ...FENCE_MUTATIONS,
   ...TURN_MUTATIONS,
 ];

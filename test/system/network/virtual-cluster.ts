@@ -1,4 +1,5 @@
 import type { Test } from "tap";
+import { BUNDLE } from "../../harness/bundle.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { DEFAULT_PORTS, TestCluster } from "../../harness/test-cluster.ts";
 import { HostClient } from "./host-client.ts";
@@ -25,8 +26,10 @@ export async function startVirtualCluster(
   {
     siteBrokerCount = 0,
     knows = () => true,
+    bundle = BUNDLE,
   }: {
     readonly siteBrokerCount?: number;
+    readonly bundle?: string;
     readonly knows?: (nth: number, other: number) => boolean;
   } = {},
 ): Promise<VirtualCluster> {
@@ -42,7 +45,7 @@ export async function startVirtualCluster(
     ...siteBrokers.filter((_, site) => knows(nth, size + site)).flatMap(({ url }) => ["--peer", url]),
     ...extraArgs,
   ];
-  const cluster = await TestCluster.start(size, argsOf, { places: clients, knows });
+  const cluster = await TestCluster.start(size, argsOf, { places: clients, knows, bundle });
   t.teardown(() => cluster.end());
   return { network, cluster, siteBrokers };
 }

@@ -40,6 +40,8 @@ class HeldSql implements SqlService {
     return sql === "large" ? LARGE : [];
   }
 
+  readonly transact = (): Promise<never> => Promise.reject(new Error("not used"));
+
   async query({ json }: Query): Promise<CommandResult> {
     return await this.execute(parseStatements(json));
   }
@@ -150,6 +152,7 @@ t.test("a client that disconnects before its response is ready leaves no timer b
   const large: SqlService = {
     execute: sql.execute,
     openSession: sql.openSession,
+    transact: sql.transact,
     query: async (request) => {
       await sql.query(request);
       return LARGE;

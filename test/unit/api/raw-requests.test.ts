@@ -20,6 +20,7 @@ const sql: SqlService = {
   execute: async (statements) => echo(statements),
   query: async ({ json }) => echo(json),
   openSession: async () => 1,
+  transact: () => Promise.reject(new Error("not used")),
 };
 
 async function open(port: number): Promise<Socket> {

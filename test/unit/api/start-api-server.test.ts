@@ -112,7 +112,14 @@ t.test("the API passes on the cluster's refusals, and reports a failure only for
   ];
   for (const [code, status] of cases) {
     const reject = (): Promise<never> => Promise.reject(new TrivetError(code, `because of ${code}`));
-    const { url, log } = await start(t, { sql: { execute: reject, query: reject, openSession: reject } });
+    const { url, log } = await start(t, {
+      sql: {
+        execute: reject,
+        query: reject,
+        transact: () => Promise.reject(new Error("not used")),
+        openSession: reject,
+      },
+    });
     for (const path of ["/db/execute", "/db/query"]) {
       const response = await post(`${url}${path}`, '["SELECT 1"]');
       t.equal(response.status, status, code);
@@ -122,7 +129,14 @@ t.test("the API passes on the cluster's refusals, and reports a failure only for
     t.equal(log.length, status === 500 ? 2 : 0);
   }
   const crash = (): Promise<never> => Promise.reject(new RangeError("secret detail"));
-  const { url, log } = await start(t, { sql: { execute: crash, query: crash, openSession: crash } });
+  const { url, log } = await start(t, {
+    sql: {
+      execute: crash,
+      query: crash,
+      transact: () => Promise.reject(new Error("not used")),
+      openSession: crash,
+    },
+  });
   const response = await post(`${url}/db/execute`, '["SELECT 1"]');
   t.equal(response.status, 500);
   t.notMatch(response.text, /secret/);
@@ -222,6 +236,7 @@ function respondingWith(values: readonly (readonly string[])[]): SqlService {
   return {
     execute: async () => results,
     query: async () => results,
+    transact: () => Promise.reject(new Error("not used")),
     openSession: async () => 1,
   };
 }
@@ -408,7 +423,12 @@ t.test("close() lets a running request finish and accepts no new one", async (t)
     return [];
   };
   const { url, close } = await start(t, {
-    sql: { execute: wait, query: wait, openSession: never },
+    sql: {
+      execute: wait,
+      query: wait,
+      transact: () => Promise.reject(new Error("not used")),
+      openSession: never,
+    },
   });
   const running = post(`${url}/db/execute`, '["SELECT 1"]');
   await asked;

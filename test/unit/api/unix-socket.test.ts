@@ -68,7 +68,10 @@ t.test("the API does not close before it has answered over the socket", async (t
     const [id] = await once(events, "answer");
     return id;
   };
-  const { close } = await start(t, { socketPath, sql: { execute: none, query: none, openSession } });
+  const { close } = await start(t, {
+    socketPath,
+    sql: { execute: none, query: none, transact: () => Promise.reject(new Error("not used")), openSession },
+  });
   const answer = ask(socketPath, "/db/session", "");
   await asked;
   const closed = close();

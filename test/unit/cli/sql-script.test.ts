@@ -61,20 +61,6 @@ t.test("take() sends everything after PRAGMA foreign_keys=OFF as one request", a
     [alone("PRAGMA foreign_keys")],
     "it can be queried",
   );
-  const script = new SqlScript(() => undefined);
-  script.take(off);
-  t.equal(script.awaited, "PRAGMA foreign_keys=ON");
-  script.take("BEGIN");
-  t.equal(script.awaited, "COMMIT");
-});
-
-t.test("forget() discards all pending statements", async (t) => {
-  const script = new SqlScript(() => undefined);
-  for (const sql of ["PRAGMA foreign_keys=OFF", "BEGIN", "DELETE FROM t"]) t.equal(script.take(sql), null);
-  script.forget();
-  t.equal(script.awaited, null);
-  t.strictSame(script.take("SELECT 1"), alone("SELECT 1"));
-  t.equal(script.end(), null);
 });
 
 t.test("take() repeats other active PRAGMAs in each request", async (t) => {
@@ -146,7 +132,11 @@ t.test("take() and end() reject an incomplete transaction", async (t) => {
     message: /without COMMIT.*not applied/,
   });
   const toSavepoint = requestsOf("BEGIN", "ROLLBACK TO a", "COMMIT").requests;
-  t.strictSame(toSavepoint, [{ statements: ["ROLLBACK TO a"], isTransaction: true }], "the node refuses it");
+  t.strictSame(
+    toSavepoint,
+    [{ statements: ["BEGIN", "ROLLBACK TO a", "COMMIT"], isTransaction: true, isInteractive: true }],
+    "savepoints need a connection",
+  );
 });
 
 t.test("take() splits a transaction that exceeds the request limit into parts", async (t) => {

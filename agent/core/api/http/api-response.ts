@@ -62,6 +62,16 @@ export function asProblemEvent({ body }: ErrorResponse): ErrorResponse {
   return { status: 200, headers: EVENTS_HEADERS, body: `${RETRY_FIELD}event: problem\ndata: ${body}\n` };
 }
 
+/** The route of Hrana, the protocol of libSQL's drivers. */
+export const PIPELINE_PATH = "/v2/pipeline";
+
+/** Adapts an error for libSQL's drivers, which show its text only if the content type is exactly this one and the field is `message`. */
+export function asHranaError({ status, headers, body }: ErrorResponse): ErrorResponse {
+  const { code, error } = JSON.parse(body);
+  const text = `${JSON.stringify({ code, error, message: error })}\n`;
+  return { status, headers: { ...headers, "content-type": "application/json" }, body: text };
+}
+
 /** A successful response with a body of JSON text. */
 export function jsonText(body: ApiResponse["body"]): ApiResponse {
   return { status: 200, headers: JSON_HEADERS, body };

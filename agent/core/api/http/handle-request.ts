@@ -4,7 +4,14 @@ import type { Clock } from "../../../platform/clock.ts";
 import { TextPieces } from "../../../platform/encoding/write-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { type ApiRequest, CLUSTER_HEADER, parseHost, parseRequestTarget } from "./api-request.ts";
-import { type ApiResponse, acceptsEvents, asProblemEvent, errorResponse } from "./api-response.ts";
+import {
+  type ApiResponse,
+  acceptsEvents,
+  asHranaError,
+  asProblemEvent,
+  errorResponse,
+  PIPELINE_PATH,
+} from "./api-response.ts";
 import type { Authorizer, createRequestGuard } from "./authorizer.ts";
 import { listenerKind } from "./extra-listeners.ts";
 import { QueryString } from "./query-string.ts";
@@ -38,7 +45,8 @@ export async function handleRequest(
   } catch (error) {
     const failure = errorResponse(error, parts.logger);
     const isEventSource = /^\/stream(?:\?|$)/.test(incoming.url ?? "") && acceptsEvents(incoming.headers);
-    response = failure.status === 503 && isEventSource ? asProblemEvent(failure) : failure;
+    if (incoming.url?.startsWith(PIPELINE_PATH)) response = asHranaError(failure);
+    else response = failure.status === 503 && isEventSource ? asProblemEvent(failure) : failure;
   }
   return sendResponse(outgoing, isShared ? shareWith(origin, response) : response, parts);
 }

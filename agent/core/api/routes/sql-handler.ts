@@ -66,7 +66,8 @@ export function openSession(
 
 const UTF8 = new TextDecoder("utf-8", { fatal: true });
 
-function decodeUtf8(body: Uint8Array): string {
+/** Throws `malformed-json`. */
+export function decodeUtf8(body: Uint8Array): string {
   try {
     return UTF8.decode(body);
   } catch (cause) {

@@ -10,6 +10,7 @@ import type { Leader } from "../../replica/member/leadership.ts";
 import { timedOut } from "../../replica/member/proposal-queue.ts";
 import { APPLIED, type Applied, type Progress } from "../../replica/member/proposals.ts";
 import type { Proposer } from "../../replica/member/proposer.ts";
+import type { Transactions } from "../../replica/member/transactions.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { Transport } from "../../replica/ports.ts";
 import {
@@ -33,6 +34,12 @@ import {
   withAttemptWarning,
   writeTimeout,
 } from "../../replica/sql-errors.ts";
+import {
+  TRANSACTION_REQUEST,
+  TRANSACTION_RESPONSE,
+  type TransactionRequest,
+  type TransactionResponse,
+} from "../../replica/transaction-request.ts";
 import type { CommandResult, SessionGuard } from "../../store/data/types.ts";
 import { openSession } from "../services/services.ts";
 import { WriteBatcher } from "./write-batcher.ts";
@@ -43,6 +50,8 @@ import { WriteBatcher } from "./write-batcher.ts";
  * leader rejects requests that were sent for another term.
  */
 export const PROPOSE = "command/propose";
+/** The bus method for a `TransactionRequest`. */
+export const TRANSACT = "command/transact";
 
 /** The delay before retrying the same leader after it rejected a request or was unreachable. */
 const RETRY_MS = 25;
@@ -88,6 +97,12 @@ interface LeaderRequest<T> {
   readonly progress?: Progress | undefined;
 }
 
+/** A write whose caller has no session. */
+interface UnguardedWrite<T> extends Pick<LeaderRequest<T>, "local" | "progress"> {
+  /** Sends the write to the leader, with one of this node's own sessions. */
+  readonly inSession: (session: SessionGuard) => Promise<T>;
+}
+
 /** This node's view of the current leader and term. On a member, `Leadership` implements it. */
 export interface LeaderTracker {
   /** Null while there is no leader that can serve requests. */
@@ -103,6 +118,8 @@ interface LeaderClientOptions extends Pick<Context, "scope" | "clock"> {
   readonly leaders: LeaderTracker;
   /** Accepts commands while this node is the leader. Null on a node that never leads. */
   readonly proposer: Pick<Proposer, "propose"> | null;
+  /** Absent on a node that never leads. */
+  readonly transactions?: Pick<Transactions, "handle">;
   readonly transport: Pick<Transport, "request">;
 }
 
@@ -145,13 +162,34 @@ export class LeaderClient {
   async propose(proposal: Submission, deadline: Deadline, progress?: Progress): Promise<Applied> {
     if (!("session" in proposal) || isBarrier(proposal)) return this.#propose(proposal, deadline, false);
     if (proposal.session !== null) return this.#propose(proposal, deadline, true, progress);
-    // Wait for the election first. If this node wins, the write needs no session, which saves the log entry that would open one.
-    if (this.#options.leaders.current === null) await this.#waiting.run(() => this.#waitElection(deadline));
-    const done = await this.#proposeLocally(proposal, deadline, progress);
-    if (done !== null) return done;
-    return this.#waiting.run(() =>
-      this.#withPermit(deadline, () => this.#proposeInOwnSession(proposal, deadline, progress)),
-    );
+    const { proposer } = this.#options;
+    return this.#writeOnce(deadline, {
+      progress,
+      local: proposer && (() => proposer.propose(proposal, deadline, { progress })),
+      inSession: (session) => this.#propose({ ...proposal, session }, deadline, true, progress),
+    });
+  }
+
+  /** See `SqlService.transact`. */
+  transact(request: TransactionRequest, deadline: Deadline): Promise<TransactionResponse> {
+    const { transactions } = this.#options;
+    const local = (sent: TransactionRequest) =>
+      transactions ? () => transactions.handle(sent, deadline) : null;
+    const send = (sent: TransactionRequest): Promise<TransactionResponse> =>
+      this.call(deadline, {
+        isWrite: sent.kind === "commit",
+        local: local(sent),
+        remote: async (leader, timeouts) =>
+          TRANSACTION_RESPONSE.decode(
+            await this.request(leader, TRANSACT, TRANSACTION_REQUEST.encode(sent), timeouts),
+          ),
+        check: ({ results }) => throwIfForgotten(results),
+      });
+    if (request.kind !== "commit") return send(request);
+    return this.#writeOnce(deadline, {
+      local: local(request),
+      inSession: (session) => send({ ...request, session }),
+    });
   }
 
   /** Sends a request to the leader, and retries it safely until the deadline. An error's code says whether the outcome is unknown. */
@@ -217,19 +255,24 @@ export class LeaderClient {
     });
   }
 
+  async #writeOnce<T>(deadline: Deadline, write: UnguardedWrite<T>): Promise<T> {
+    // Wait for the election first. If this node wins, the write needs no session, which saves the log entry that would open one.
+    if (this.#options.leaders.current === null) await this.#waiting.run(() => this.#waitElection(deadline));
+    const done = await this.#writeLocally(deadline, write);
+    if (done !== null) return done;
+    return this.#waiting.run(() =>
+      this.#withPermit(deadline, () => this.#writeInOwnSession(deadline, write)),
+    );
+  }
+
   /**
    * Proposes a write on this node. Returns null, with nothing applied, if the node is not the leader or loses leadership first. The write
    * needs no session, because a leader learns the outcome of its own proposals. If its process exits first, the caller is gone too.
    */
-  async #proposeLocally(
-    proposal: Submission,
-    deadline: Deadline,
-    progress?: Progress,
-  ): Promise<Applied | null> {
-    const { leaders, proposer } = this.#options;
-    if (!leaders.isLeader || proposer === null) return null;
+  async #writeLocally<T>(deadline: Deadline, { local, progress }: UnguardedWrite<T>): Promise<T | null> {
+    if (!this.#options.leaders.isLeader || local === null) return null;
     try {
-      return await deadline.race(proposer.propose(proposal, deadline, { progress }), writeTimeout);
+      return await deadline.race(local(), writeTimeout);
     } catch (error) {
       if (!isMisdirected(error) || deadline.hasPassed) throw toSqlError(error);
       if (progress !== undefined) progress.mayBeApplied = false;
@@ -238,10 +281,10 @@ export class LeaderClient {
   }
 
   /** Runs `propose` once fewer than `OWN_SESSIONS_MAX` sessions are in use. Rejects with `overloaded` if the deadline comes first. */
-  #withPermit(deadline: Deadline, propose: () => Promise<Applied>): Promise<Applied> {
+  #withPermit<T>(deadline: Deadline, propose: () => Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       const timer = this.#options.clock.setTimer(deadline.remainingMs, () => reject(overloaded()));
-      const start = (): Promise<Applied> => {
+      const start = (): Promise<T> => {
         timer.cancel();
         return deadline.hasPassed ? Promise.reject(overloaded()) : propose();
       };
@@ -254,18 +297,14 @@ export class LeaderClient {
    * once (Ongaro's dissertation, 6.3). Sessions are opened on demand and never closed, because idle ones expire. At the deadline, rejects
    * with `timeout` if the command was sent, and otherwise with `store-busy` or `no-leader`.
    */
-  async #proposeInOwnSession(
-    proposal: Extract<Submission, { session: unknown }>,
-    deadline: Deadline,
-    progress?: Progress,
-  ): Promise<Applied> {
+  async #writeInOwnSession<T>(deadline: Deadline, { inSession }: UnguardedWrite<T>): Promise<T> {
     for (;;) {
       const free = this.#freeSessions.pop() ?? { id: await this.#openSession(deadline), sequence: 0 };
       const session = { id: free.id, sequence: free.sequence + 1 };
       let isUnusable = false;
       try {
         if (deadline.hasPassed) throw this.#notStarted();
-        return await this.#propose({ ...proposal, session }, deadline, true, progress);
+        return await inSession(session);
       } catch (error) {
         isUnusable = isTrivetError(error, "session-expired");
         if (!isUnusable) throw error;

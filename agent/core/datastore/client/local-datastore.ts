@@ -6,6 +6,12 @@ import { ParseQueue } from "../../replica/parse-queue.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { BARRIER, checkSubmission, PROPOSE_REQUEST, type Proposal } from "../../replica/proposal.ts";
 import { notLeader, outcomeUnknown } from "../../replica/sql-errors.ts";
+import {
+  TRANSACTION_REQUEST,
+  TRANSACTION_RESPONSE,
+  type TransactionRequest,
+  type TransactionResponse,
+} from "../../replica/transaction-request.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { Space } from "../../store/data/kv.ts";
 import type { CommandResult, LogPosition, ResponseTo } from "../../store/data/types.ts";
@@ -21,7 +27,7 @@ import type {
 import type { KvChanges } from "../kv-service.ts";
 import type { ReadLevel } from "../sql-service.ts";
 import { ChangeFeed, type FeedLimits } from "./change-feed.ts";
-import { LeaderClient, PROPOSE } from "./leader-client.ts";
+import { LeaderClient, PROPOSE, TRANSACT } from "./leader-client.ts";
 import { ReadRounds } from "./read-rounds.ts";
 
 /** A read of keys or objects gets at least this timeout, even if its deadline is sooner, because a timeout restarts the store's thread. */
@@ -55,10 +61,18 @@ export class LocalDatastore implements Datastore {
     const { leadership, proposer, reads } = replica;
     this.#options = options;
     this.#parseQueue = new ParseQueue(clock);
-    this.#leader = new LeaderClient({ ...options, leaders: leadership, proposer });
+    this.#leader = new LeaderClient({
+      ...options,
+      leaders: leadership,
+      proposer,
+      transactions: replica.transactions,
+    });
     this.#rounds = new ReadRounds(clock, (deadline) => this.#followLeader("linearizable", deadline));
     scope.defer(
       transport.handle(PROPOSE, (_from, body, { deadlineMs }) => this.#onPropose(body, deadlineMs)),
+    );
+    scope.defer(
+      transport.handle(TRANSACT, (_from, body, { deadlineMs }) => this.#onTransact(body, deadlineMs)),
     );
     scope.defer(transport.handle(READ_INDEX, async () => POSITION.encode(await reads.readIndex())));
     scope.defer(
@@ -82,6 +96,10 @@ export class LocalDatastore implements Datastore {
 
   write(proposal: Proposal, deadline: Deadline): Promise<CommandResult> {
     return this.#leader.write(proposal, deadline);
+  }
+
+  transact(request: TransactionRequest, deadline: Deadline): Promise<TransactionResponse> {
+    return this.#leader.transact(request, deadline);
   }
 
   read<Request extends DatastoreRequest>(
@@ -136,6 +154,15 @@ export class LocalDatastore implements Datastore {
     const applied = replica.proposer.propose(checkSubmission(proposal, deadlines), deadline);
     // Give up at the deadline, when the sender stops listening. Waiting longer would only hold one of the sender's request slots.
     return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
+  }
+
+  async #onTransact(body: Uint8Array, deadlineMs: number): Promise<Uint8Array> {
+    const { replica, clock } = this.#options;
+    const [request, deadline] = [TRANSACTION_REQUEST.decode(body), Deadline.at(clock, deadlineMs)];
+    if ("statements" in request) await this.#parseQueue.wait(request.statements);
+    return TRANSACTION_RESPONSE.encode(
+      await deadline.race(replica.transactions.handle(request, deadline), outcomeUnknown),
+    );
   }
 
   /**

@@ -7,6 +7,7 @@ import { Deadline } from "../../replica/deadline.ts";
 import type { Transport } from "../../replica/ports.ts";
 import type { Proposal } from "../../replica/proposal.ts";
 import { isResponseLost, overloaded, stopping } from "../../replica/sql-errors.ts";
+import type { TransactionRequest, TransactionResponse } from "../../replica/transaction-request.ts";
 import { ALL_KEYS, isWithin, keyToString, type Space } from "../../store/data/kv.ts";
 import type { CommandResult, ResponseTo } from "../../store/data/types.ts";
 import {
@@ -89,6 +90,10 @@ export class RemoteDatastore implements Datastore {
 
   write(command: Proposal, deadline: Deadline): Promise<CommandResult> {
     return this.#options.leader.write(command, deadline);
+  }
+
+  transact(request: TransactionRequest, deadline: Deadline): Promise<TransactionResponse> {
+    return this.#options.leader.transact(request, deadline);
   }
 
   read<Request extends DatastoreRequest>(

@@ -8,14 +8,20 @@ import { checkProposal } from "../../replica/proposal.ts";
 import { ALL_KEYS, isWithin, type KvChange } from "../../store/data/kv.ts";
 import { decodeObjectEvent, type ObjectEvent, objectKeyRange } from "../../store/data/objects.ts";
 import { MESSAGE_BODY } from "../../store/data/stream.ts";
-import type { OpenSessionCommand } from "../../store/data/types.ts";
+import type {
+  CommandResult,
+  OpenSessionCommand,
+  SessionGuard,
+  SqlStatement,
+} from "../../store/data/types.ts";
 import { checkRequest, collectTraits } from "../../store/sql/request-check.ts";
+import { joinResults, splitString } from "../../store/sql/split-strings.ts";
 import type { Datastore } from "../datastore.ts";
 import type { KvService } from "../kv-service.ts";
 import type { ObjectChange, ObjectFilter, ObjectReadOptions, ObjectsService } from "../objects-service.ts";
 import type { SqlService } from "../sql-service.ts";
 import type { StreamMessage, StreamService } from "../stream-service.ts";
-import { planWrite, type WriteContext } from "./write-plan.ts";
+import { markUndone, planWrite, type WriteContext } from "./write-plan.ts";
 
 export interface DataServices {
   readonly sql: SqlService;
@@ -42,33 +48,47 @@ const ANY_TABLES: KnownTables = { actsOnDelete: () => true, hasSequences: true }
 
 export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
   const parseQueue = new ParseQueue(clock);
+  const write = async (
+    statements: readonly SqlStatement[],
+    context: WriteContext,
+    session: SessionGuard | null,
+    deadline: Deadline,
+  ): Promise<CommandResult> => {
+    const checks = checkRequest(statements);
+    const plan = planWrite(statements, checks, context);
+    const { accepted, transaction } = plan;
+    if (accepted.length === 0) return plan.complete([]);
+    const traits = collectTraits(plan.checks);
+    const result = await datastore.write(
+      { kind: "sql", session, transaction, statements: accepted, traits },
+      deadline,
+    );
+    if (result.length === accepted.length || result.some(({ kind }) => kind === "error"))
+      return plan.complete(result);
+    // The number of results does not match, so this is a retry that got the first attempt's results. That attempt was planned before it
+    // dropped its tables, so its plan had a different number of statements. Rebuild that plan to interpret the results.
+    const hadMore = result.length > accepted.length;
+    return planWrite(statements, checks, { ...context, actsOnDelete: () => hadMore }).complete(result);
+  };
   return {
     openSession: ({ timeoutMs }) => openSession(datastore, "client", new Deadline(clock, timeoutMs)),
-    async execute(statements, { transaction: wantsTransaction, session = null, timeoutMs }) {
+    async execute(given, { transaction: isAsked, session = null, timeoutMs }) {
       const deadline = new Deadline(clock, timeoutMs);
-      const needsTables = statements.some(({ sql }) => NEEDS_TABLES.test(sql));
-      const { actsOnDelete, hasSequences } = needsTables ? await readTables(datastore, deadline) : ANY_TABLES;
-      await parseQueue.wait(statements);
-      const checks = checkRequest(statements);
-      const plan = planWrite(statements, checks, { wantsTransaction, actsOnDelete, hasSequences });
-      const { accepted, transaction } = plan;
-      if (accepted.length === 0) return plan.complete([]);
-      const traits = collectTraits(plan.checks);
-      const result = await datastore.write(
-        { kind: "sql", session, transaction, statements: accepted, traits },
-        deadline,
+      const needsTables = given.some(({ sql }) => NEEDS_TABLES.test(sql));
+      const tables = needsTables ? await readTables(datastore, deadline) : ANY_TABLES;
+      await parseQueue.wait(given);
+      const strings = given.map(splitString);
+      const statements = strings.flat();
+      if (statements.length === given.length)
+        return write(given, { ...tables, wantsTransaction: isAsked }, session, deadline);
+      // A string with several statements is usually a migration, which must not be applied in part.
+      const results = joinResults(
+        strings,
+        await write(statements, { ...tables, wantsTransaction: true }, session, deadline),
       );
-      if (result.length === accepted.length || result.some(({ kind }) => kind === "error"))
-        return plan.complete(result);
-      // The number of results does not match, so this is a retry that got the first attempt's results. That attempt was planned before it
-      // dropped its tables, so its plan had a different number of statements. Rebuild that plan to interpret the results.
-      const hadMore = result.length > accepted.length;
-      return planWrite(statements, checks, {
-        wantsTransaction,
-        hasSequences,
-        actsOnDelete: () => hadMore,
-      }).complete(result);
+      return isAsked ? results : markUndone(results, given.length);
     },
+    transact: (request, { timeoutMs }) => datastore.transact(request, new Deadline(clock, timeoutMs)),
     async query({ json, format }, { level, timeoutMs, signal }) {
       const deadline = new Deadline(clock, timeoutMs);
       return (await datastore.read({ kind: "query", json, format }, { level, deadline, signal })).results;

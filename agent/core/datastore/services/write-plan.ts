@@ -248,7 +248,7 @@ export function isDumpStatement(check: SqlCheck): boolean {
 const DROP_OR_RENAME_TOKENS = 16;
 
 /** If a statement failed, marks all others as `undone`, because a client that asked for no transaction would assume they were applied. */
-function markUndone(results: CommandResult, count: number): CommandResult {
+export function markUndone(results: CommandResult, count: number): CommandResult {
   const failed = results.findIndex(({ kind }) => kind === "error");
   const failure = results[failed];
   if (failure?.kind !== "error") return results;

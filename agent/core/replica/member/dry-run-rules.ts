@@ -13,11 +13,15 @@ export const INDIVISIBLE_DRY_RUN_MS = 60_000;
 /** A new row changes one page of each B-tree, and a page split may add a second. */
 const PAGES_PER_ROW = 2;
 
-/** True for a schema change that a client cannot split into smaller writes. One example is rebuilding a table with foreign keys off. */
+/** True for a schema change that a client cannot split into smaller writes. Examples are a migration, and rebuilding a table with foreign keys off. */
 export function isIndivisible(proposal: SqlProposal): boolean {
   const { traits } = proposal;
   if (!traits.some(({ mayChangeSchema }) => mayChangeSchema)) return false;
-  return traits.every(({ isIndivisible }) => isIndivisible) || hasScopedPragma(proposal);
+  return (
+    traits.every(({ isIndivisible }) => isIndivisible) ||
+    hasScopedPragma(proposal) ||
+    proposal.transcript !== undefined
+  );
 }
 
 /**
@@ -50,6 +54,6 @@ export function isSchemaFinal(raft: Consensus["raft"], appliedIndex: number, sch
  * Returns how many bytes a write may put on disk. An indivisible write may rewrite the whole database. That is acceptable because every
  * node already needs that much free space to receive a snapshot.
  */
-export function writtenBytesMax(proposal: SqlProposal, { dataBytes }: Pick<Store, "dataBytes">): number {
-  return Math.max(WRITTEN_BYTES_MAX, isIndivisible(proposal) ? dataBytes : 0);
+export function writtenBytesMax(isIndivisible: boolean, { dataBytes }: Pick<Store, "dataBytes">): number {
+  return Math.max(WRITTEN_BYTES_MAX, isIndivisible ? dataBytes : 0);
 }

@@ -18,6 +18,7 @@ const BRAKES = {
   database: "The leader's database is still applying earlier writes",
   majority: "A quorum has not yet stored earlier writes",
   clock: "The leader's clock has jumped, and the leader is asking the other nodes for the time",
+  migration: "A migration is changing the schema",
 };
 export type Brake = keyof typeof BRAKES;
 

@@ -11,8 +11,9 @@ import type {
   LogPosition,
   SessionGuard,
   SqlWrite,
+  Stamp,
 } from "../../store/data/types.ts";
-import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
+import { type DryRunLimit, isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import type { LogTime } from "../consensus/log-time.ts";
 import type { Deadline } from "../deadline.ts";
@@ -22,6 +23,7 @@ import {
   isBarrier,
   isEmpty,
   mayChangeSchema,
+  needsWriteLock,
   type Proposal,
   proposalsOf,
   type SqlProposal,
@@ -40,6 +42,7 @@ import {
 } from "./dry-run-rules.ts";
 import { type Brake, msToEnter, ProposalQueue, timedOut } from "./proposal-queue.ts";
 import { type Applied, type Progress, Proposals } from "./proposals.ts";
+import type { WriteLock } from "./write-lock.ts";
 
 /** The limit on commands that wait to enter the log or to be applied. */
 const WAITING_MAX = 4096;
@@ -54,6 +57,7 @@ interface ProposerOptions extends Context {
   readonly appliedIndex: () => number;
   /** Returns why the log cannot take more writes now, or null. */
   readonly brake: () => Brake | null;
+  readonly lock: WriteLock;
   readonly logTime: LogTime;
   readonly waiters: Waiters;
 }
@@ -63,12 +67,6 @@ interface ProposeOptions {
   readonly term?: number;
   /** Is updated when the command enters the log. */
   readonly progress?: Progress | undefined;
-}
-
-/** The values that the leader adds to a command. */
-interface Stamp {
-  readonly timeMs: number;
-  readonly seed: Uint8Array;
 }
 
 /** A command that is waiting to enter the log. */
@@ -118,7 +116,7 @@ interface Entering {
  * rest again (see `WriteBatcher`).
  *
  * Writes also wait while the log is full, so the log exceeds its size limit by at most one dry run's, and while the time is in doubt.
- * Barriers are delayed only by dry runs.
+ * Barriers are delayed only by dry runs. Before all of this, SQL waits for the open transaction, if there is one (see `WriteLock`).
  */
 export class Proposer {
   readonly #options: ProposerOptions;
@@ -192,9 +190,49 @@ export class Proposer {
     return await applied;
   }
 
+  /** Waits until the whole log is applied. Rejects with `not-leader` if leadership is lost, or with `store-busy` after `DRY_RUN_MS`. */
+  async settled(term: number): Promise<void> {
+    const { consensus, waiters, appliedIndex } = this.#options;
+    const { lastIndex } = consensus.raft;
+    const isOver = (): boolean => appliedIndex() >= lastIndex || !this.leads(term);
+    // On a timeout, prefer the error that a write would get now, since a full disk may be the cause. `NO_SQL` stands in for any write.
+    await waiters.until(isOver, DRY_RUN_MS, () => this.#checkRefusals(NO_SQL) ?? notSettled());
+    this.#assertLeads(term);
+  }
+
+  /** True if this member is the leader in `term`, and its replica is usable. */
+  leads(term = this.term): boolean {
+    const { consensus, state } = this.#options;
+    return consensus.raft.role === "leader" && consensus.raft.term === term && state.fault === null;
+  }
+
+  get term(): number {
+    return this.#options.consensus.raft.term;
+  }
+
+  /** Returns the time and the seed for a transaction, once the log is applied and the time is certain. Rejects like `propose`. */
+  async stampWhenSettled(term: number, deadline: Deadline): Promise<Stamp> {
+    const { waiters, brake } = this.#options;
+    const refusal = this.#refusalOfAll();
+    if (refusal !== null) throw refusal;
+    await waiters.until(
+      () => brake() !== "clock",
+      msToEnter(deadline),
+      () => timedOut("clock"),
+    );
+    await this.settled(term);
+    return this.#stamp();
+  }
+
+  /** Returns the limits for a dry run that may write `bytesMax` if the disks have room for that. */
+  dryRunLimit(bytesMax: number): DryRunLimit {
+    const disk = this.#diskLimit();
+    return { ...disk, bytesMax: Math.min(disk.bytesMax, bytesMax), memoryBytesMax: this.#memoryBytesMax() };
+  }
+
   /** Call this when this member may have lost leadership. */
   progressed(): void {
-    if (this.#isDraining && !this.#leads()) this.#rejectQueued(notLeader());
+    if ((this.#isDraining || this.#options.lock.isWanted) && !this.leads()) this.#rejectQueued(notLeader());
   }
 
   /** Call this for every applied entry, in order. */
@@ -223,7 +261,12 @@ export class Proposer {
     return proposed;
   }
 
-  async #enter(given: Request): Promise<Proposed> {
+  #enter(request: Request): Promise<Proposed> {
+    if (!needsWriteLock(request.proposal)) return this.#admit(request);
+    return this.#options.lock.share(request.deadline, () => this.#admit(request));
+  }
+
+  async #admit(given: Request): Promise<Proposed> {
     const isRefused = proposalsOf(given.proposal).some((proposal) => this.#refusal(proposal) !== null);
     const request = isRefused && isSqlWrite(given) ? await this.#withoutRetries(given) : given;
     // Fail now if the whole command is refused, instead of after a wait in the queue.
@@ -238,7 +281,7 @@ export class Proposer {
   async #withoutRetries(request: SqlRequest): Promise<SqlRequest> {
     const { proposal: batch, deadline, term } = request;
     if (batch.session === null && batch.writes.every(({ session }) => session === null)) return request;
-    await this.#settled(term);
+    await this.settled(term);
     const { store } = this.#options;
     // Pass the store's time, not the wall clock's. After a clock jump, a live session would look expired, which makes `hasResponse` true.
     // The empty write would then be executed in place of the real one.
@@ -274,7 +317,7 @@ export class Proposer {
         const slowFlow = await (this.#needsDryRun(request)
           ? this.#testAndAppend(request)
           : this.#appendUntested(request));
-        if (slowFlow !== null) await this.#settled(request.term).finally(() => this.#queue.giveWay(slowFlow));
+        if (slowFlow !== null) await this.settled(request.term).finally(() => this.#queue.giveWay(slowFlow));
       } catch (error) {
         this.#queue.reject(request, error);
       }
@@ -285,7 +328,7 @@ export class Proposer {
   /** Appends a command that needs no dry run. If it has a scan, which may be slow, resolves with the scan's flow. */
   async #appendUntested(request: Request): Promise<string | null> {
     const flow = findScan(request);
-    if (flow !== null) await this.#settled(request.term);
+    if (flow !== null) await this.settled(request.term);
     return this.#queue.settle(request, () => this.#appendNow(request)) && flow;
   }
 
@@ -297,8 +340,8 @@ export class Proposer {
     const { clock } = this.#options;
     this.#dryRunning = new AbortController();
     try {
-      await this.#settled(first.term);
-      if (this.#followClock()) await this.#settled(first.term);
+      await this.settled(first.term);
+      if (this.#followClock()) await this.settled(first.term);
       if (!this.#queue.has(first)) return null;
       const [candidates, startMs] = [this.#listCandidates(first), clock.nowMs()];
       const verdict = await this.#dryRun(first, candidates, this.#dryRunning.signal);
@@ -356,12 +399,10 @@ export class Proposer {
     const all = candidates.flatMap(({ writes }) => writes);
     const [write] = all;
     if (write === undefined) return { passed: 0, error: null };
-    const disk = this.#diskLimit();
-    const bytesMax = Math.min(disk.bytesMax, writtenBytesMax(write, store));
     const remainingMs = Math.max(...candidates.map(({ request }) => request.deadline.remainingMs));
     const mayBlock = isIndivisible(write);
     const { passed, error } = await store.dryRun(candidates.map(commandOf), {
-      limit: { bytesMax, mayGrow: disk.mayGrow, memoryBytesMax: this.#memoryBytesMax() },
+      limit: this.dryRunLimit(writtenBytesMax(mayBlock, store)),
       timeoutMs: Math.min(mayBlock ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, remainingMs),
       // An expensive write also blocks the other writes of its own batch.
       blockedMs: () => (mayBlock ? 0 : this.#queue.waitedMs(first.proposal.writes.length > 1 ? null : first)),
@@ -369,7 +410,7 @@ export class Proposer {
       signal,
     });
     if (error === null) return { passed, error };
-    if (!this.#leads(first.term)) throw notLeader();
+    if (!this.leads(first.term)) throw notLeader();
     // The store has stopped, so this node is about to stop. The client can retry with the next leader.
     if (isStoreEnded(error)) throw stopping(error);
     if (!isTrivetError(error)) throw error;
@@ -380,6 +421,7 @@ export class Proposer {
 
   #rejectQueued(error: TrivetError): void {
     for (const request of this.#queue.requests()) this.#queue.reject(request, error);
+    this.#options.lock.rejectWaiting(error);
     this.#dryRunning?.abort();
   }
 
@@ -439,7 +481,7 @@ export class Proposer {
   }
 
   #isBraked({ term }: Request): boolean {
-    return this.#leads(term) && this.#options.brake() !== null;
+    return this.leads(term) && this.#options.brake() !== null;
   }
 
   #needsDryRun(request: Request): request is SqlRequest {
@@ -454,24 +496,9 @@ export class Proposer {
     );
   }
 
-  /** Waits until the whole log is applied. Rejects with `not-leader` if leadership is lost, or with `store-busy` after `DRY_RUN_MS`. */
-  async #settled(term: number): Promise<void> {
-    const { consensus, waiters, appliedIndex } = this.#options;
-    const { lastIndex } = consensus.raft;
-    const isOver = (): boolean => appliedIndex() >= lastIndex || !this.#leads(term);
-    // On a timeout, prefer the error that a write would get now, since a full disk may be the cause. `NO_SQL` stands in for any write.
-    await waiters.until(isOver, DRY_RUN_MS, () => this.#checkRefusals(NO_SQL) ?? notSettled());
-    this.#assertLeads(term);
-  }
-
-  #leads(term = this.#options.consensus.raft.term): boolean {
-    const { consensus, state } = this.#options;
-    return consensus.raft.role === "leader" && consensus.raft.term === term && state.fault === null;
-  }
-
   #assertLeads(term?: number): void {
     this.#options.waiters.throwIfFailed();
-    if (!this.#leads(term)) throw notLeader();
+    if (!this.leads(term)) throw notLeader();
   }
 
   #assertMayEnter({ term, deadline }: Request): void {
@@ -491,11 +518,12 @@ function commandOf({ request, stamp, writes }: Candidate): BatchCommand<SqlWrite
     session: request.proposal.session,
     of: "sql",
     ...stamp,
-    writes: writes.map(({ kind, session, transaction, statements }) => ({
+    writes: writes.map(({ kind, session, transaction, statements, transcript }) => ({
       kind,
       session,
       transaction,
       statements,
+      transcript,
     })),
   };
 }

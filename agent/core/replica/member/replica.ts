@@ -22,6 +22,8 @@ import { MemberChanges } from "./member-changes.ts";
 import type { Brake } from "./proposal-queue.ts";
 import { Proposer } from "./proposer.ts";
 import type { ReplicaStatus } from "./replica-status.ts";
+import { Transactions } from "./transactions.ts";
+import { WriteLock } from "./write-lock.ts";
 
 /** When the scope closes, pending reads reject with `stopping` and pending writes reject with `outcome-unknown`. */
 export interface ReplicaOptions
@@ -59,6 +61,7 @@ export class Replica {
   readonly raft: Consensus["raft"];
   readonly leadership: Leadership;
   readonly proposer: Proposer;
+  readonly transactions: Transactions;
   readonly reads: IndexReads;
   readonly members: MemberChanges;
   readonly snapshots: SnapshotManager;
@@ -151,11 +154,19 @@ export class Replica {
     const parts = { ...options, scope, consensus, state, waiters, appliedIndex };
     const brake = (): Brake | null => this.#backpressure();
     this.logTime = new LogTime(clock, options.logger);
-    this.proposer = new Proposer({ ...parts, scope: this.#storeScope, brake, logTime: this.logTime });
+    const lock = new WriteLock(clock);
+    this.proposer = new Proposer({ ...parts, scope: this.#storeScope, brake, lock, logTime: this.logTime });
     this.reads = new IndexReads({
       ...parts,
       hurry: (index) => applier.hurry(index),
       replay: { committed: commit, last: recovered.entries.at(-1) ?? recovered.base },
+    });
+    this.transactions = new Transactions({
+      ...storeContext,
+      lock,
+      proposer: this.proposer,
+      reads: this.reads,
+      onMigrated: () => waiters.changed(),
     });
     this.leadership = new Leadership({
       ...parts,
@@ -275,6 +286,7 @@ export class Replica {
     if (role || this.state.fault !== null) {
       this.leadership.yieldIfFaulty();
       this.proposer.progressed();
+      this.transactions.progressed();
     }
     this.leadership.resignIfSlow();
     if (committed) {
@@ -301,6 +313,7 @@ export class Replica {
 
   #backpressure(): Brake | null {
     if (this.#options.isTimeInDoubt()) return "clock";
+    if (this.transactions.isMigrating) return "migration";
     const boundBytes = logBoundBytes(this.#options.logRetainBytes);
     // Limit uncommitted entries to half of `boundBytes`. Committing them may require a member that must first receive a snapshot, so the
     // log needs spare room for the entries that follow that snapshot.

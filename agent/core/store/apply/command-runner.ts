@@ -2,27 +2,25 @@ import { randomBytes } from "node:crypto";
 import { invariant } from "../../../platform/invariant.ts";
 import { COMMAND_RESULT_LIMITS } from "../data/limits.ts";
 import { ResultBudget } from "../data/result-budget.ts";
-import { StatementError, toErrorResult } from "../data/statement-error.ts";
+import { ResultsDigest } from "../data/results-digest.ts";
+import { errorResult, orError, StatementError, toErrorResult } from "../data/statement-error.ts";
 import {
-  type BatchCommand,
   type CommandResult,
   NOTHING_CHANGED,
   type SqlStatement,
   type SqlWrite,
+  type Stamp,
   type StatementResult,
+  type Transcript,
 } from "../data/types.ts";
-import { refuseDoubleQuotedText, requireParents } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { createSeededEntropy, type Entropy, registerRandomFunctions } from "../engine/random-functions.ts";
-import {
-  hasScopedPragma,
-  parseScopedPragma,
-  SCOPED_PRAGMAS,
-  type ScopedPragma,
-} from "../sql/pragma-check.ts";
+import { hasScopedPragma, parseScopedPragma } from "../sql/pragma-check.ts";
 import { changesSchema, readSqlShape } from "../sql/sql-shape.ts";
 import type { Capture } from "../stream/capture.ts";
 import type { KnownResult } from "../worker-protocol.ts";
+import { OpenTransaction } from "./open-transaction.ts";
+import { PragmaScope } from "./pragma-scope.ts";
 import { type RanStatement, runStatement } from "./run-statement.ts";
 
 /**
@@ -40,15 +38,7 @@ export class TransactionLostError extends Error {
   }
 }
 
-/** Runs `act` and returns `result`. If `act` throws a deterministic error, returns that error as the result. */
-function orError(result: StatementResult, act: () => void): StatementResult {
-  try {
-    act();
-    return result;
-  } catch (error) {
-    return toErrorResult(error);
-  }
-}
+export type Stamped = <T>(run: () => T) => T;
 
 export type RunWrite = (write: SqlWrite, nth: number) => CommandResult;
 
@@ -57,6 +47,10 @@ type RunStatement = (statement: SqlStatement, at: number, isEnd: boolean) => Sta
 
 /** The number of bytes that SQLite draws from its generator for one random rowid. */
 const RANDOM_ROWID_BYTES = 8;
+const OTHER_RESULTS = errorResult(
+  "transaction-aborted",
+  "The transaction was rolled back, because the time zone or the captured tables changed while it was open. Try again.",
+);
 const MAY_DEFINE = /create|drop|alter/i;
 const SCHEMA_VERSION = "PRAGMA schema_version";
 
@@ -87,28 +81,56 @@ export class CommandRunner {
    *
    * `known` has the results of statements that threw `TransactionLostError` earlier, which are not run again.
    */
-  begin({ timeMs, seed }: BatchCommand, known: readonly KnownResult[] = []): RunWrite {
-    const [systemNow, now, entropy] = [Date.now, () => timeMs, createSeededEntropy(seed)];
+  begin(batch: Stamp, known: readonly KnownResult[] = []): RunWrite {
+    const inBatch = this.stamped(batch);
+    const runWrite = (write: SqlWrite, nth: number): CommandResult => {
+      const budget = new ResultBudget(COMMAND_RESULT_LIMITS);
+      return this.#runAll(write, (statement, at, isEnd) => {
+        const found = known.find((each) => each.write === nth && each.statement === at);
+        const result = found?.result ?? this.#tryStatement(statement, budget, isEnd);
+        return this.#requireTransaction({ write: nth, statement: at, result });
+      });
+    };
     return (write, nth) => {
+      const { statements, transcript } = write;
+      return (transcript ? this.stamped(transcript) : inBatch)(() => {
+        this.resetConnection();
+        const results = transcript ? [this.#repeat(statements, transcript)] : runWrite(write, nth);
+        this.#capture.endCommand(Date.now());
+        return results;
+      });
+    };
+  }
+
+  /** Returns a function that runs SQL with the time and the seed of `stamp`. Each of its calls continues the random numbers of the last. */
+  stamped({ timeMs, seed }: Stamp): Stamped {
+    const [systemNow, now, entropy] = [Date.now, () => timeMs, createSeededEntropy(seed)];
+    return (run) => {
       Date.now = now;
       this.#entropy = entropy;
       try {
-        this.#resetConnection();
-        const budget = new ResultBudget(COMMAND_RESULT_LIMITS);
-        const results = this.#runAll(write, (statement, at, isEnd) => {
-          const found = known.find((each) => each.write === nth && each.statement === at);
-          const result = found?.result ?? this.#tryStatement(statement, budget, isEnd);
-          if (this.#file.connection.inTransaction) return result;
-          invariant(result.kind === "error", "a statement has committed what is not its own");
-          throw new TransactionLostError({ write: nth, statement: at, result });
-        });
-        this.#capture.endCommand(timeMs);
-        return results;
+        return run();
       } finally {
         Date.now = systemNow;
         this.#entropy = randomBytes;
       }
     };
+  }
+
+  /** Begins an interactive transaction within the file's open transaction. Its statements throw like the function that `begin` returns. */
+  open(): OpenTransaction {
+    return new OpenTransaction(this.#file, {
+      hasChangedSchema: () => this.#hasChangedSchema,
+      run: (statement) => {
+        const result = this.#tryStatement(statement, new ResultBudget(COMMAND_RESULT_LIMITS), false);
+        return this.#requireTransaction({ write: 0, statement: 0, result });
+      },
+    });
+  }
+
+  /** Resets last_insert_rowid() and changes() to 0, as on a freshly started node. */
+  resetConnection(): void {
+    this.#file.internals.resetCounters(this.#file.connection, 0n);
   }
 
   /**
@@ -117,7 +139,7 @@ export class CommandRunner {
    */
   hasVirtualTableOpen(): boolean {
     if (!this.#file.connection.inTransaction) return false;
-    this.#resetConnection();
+    this.resetConnection();
     this.#file.run("SAVEPOINT probe");
     const { changes } = this.#file.connection;
     this.#file.run("RELEASE probe");
@@ -144,6 +166,28 @@ export class CommandRunner {
     this.#file.statements.clear();
     this.#hasChangedSchema = false;
     this.#schemaVersion = this.#file.readNumber(SCHEMA_VERSION);
+  }
+
+  /** Repeats an interactive transaction, and returns the result of its COMMIT. */
+  #repeat(statements: readonly SqlStatement[], { digest }: Transcript): StatementResult {
+    const [transaction, results] = [this.open(), new ResultsDigest()];
+    for (const statement of statements) results.add(transaction.run(statement));
+    const result =
+      Buffer.compare(results.value, digest) === 0
+        ? orError(NOTHING_CHANGED, () => {
+            transaction.prepare();
+            this.#requireForeignKeys();
+          })
+        : OTHER_RESULTS;
+    transaction.end({ isKept: result.kind !== "error" });
+    return result;
+  }
+
+  /** Returns a statement's result. Throws if the statement has ended SQLite's transaction. */
+  #requireTransaction(known: Omit<KnownResult, "index">): StatementResult {
+    if (this.#file.connection.inTransaction) return known.result;
+    invariant(known.result.kind === "error", "a statement has committed what is not its own");
+    throw new TransactionLostError(known);
   }
 
   #runAll(write: SqlWrite, run: RunStatement): CommandResult {
@@ -243,61 +287,5 @@ export class CommandRunner {
   #requireForeignKeys(): void {
     if (this.#file.internals.deferredViolations(this.#file.connection) === 0) return;
     throw new StatementError("constraint", "FOREIGN KEY constraint failed");
-  }
-
-  /** Resets last_insert_rowid() and changes() to 0, as on a freshly started node. */
-  #resetConnection(): void {
-    this.#file.internals.resetCounters(this.#file.connection, 0n);
-  }
-}
-
-/**
- * Tracks the PRAGMAs that a command sets for its own duration. PRAGMA foreign_keys is emulated, because SQLite ignores it inside a
- * transaction and one is always open. If foreign keys were turned off or deferred, they are all verified before enforcement resumes.
- */
-class PragmaScope {
-  readonly #file: DatabaseFile;
-  #areKeysOff = false;
-
-  constructor(file: DatabaseFile) {
-    this.#file = file;
-  }
-
-  /** Throws a `StatementError` if the PRAGMA re-enables foreign key checks while a key is violated. */
-  apply({ name, isOn, isDefault }: ScopedPragma): void {
-    const affectsKeys = name.endsWith("foreign_keys");
-    if (affectsKeys && isDefault) this.#requireKeys();
-    this.#set(name, isOn);
-  }
-
-  /** Ends the command. Throws a `StatementError` if a foreign key is violated, or if a view or trigger has a double-quoted string. */
-  end(hasChangedSchema: boolean): void {
-    this.#requireKeys();
-    this.release();
-    if (hasChangedSchema) refuseDoubleQuotedText(this.#file.connection);
-  }
-
-  /** Restores the defaults, whether or not the command succeeded. */
-  release(): void {
-    for (const name of SCOPED_PRAGMAS) this.#set(name, name === "foreign_keys");
-  }
-
-  #requireKeys(): void {
-    const { connection } = this.#file;
-    // SQLite keeps counting a deferred violation that was fixed by replacing a table, so check the rows instead of trusting the count.
-    const mayBeViolated = this.#areKeysOff || this.#file.internals.deferredViolations(connection) > 0;
-    if (mayBeViolated) requireParents(connection);
-  }
-
-  #set(name: string, isOn: boolean): void {
-    const { connection, statements } = this.#file;
-    // The cached statements were compiled for the previous setting.
-    statements.clear();
-    if (name === "foreign_keys") {
-      this.#file.internals.switchForeignKeys(connection, isOn);
-      this.#areKeysOff = !isOn;
-    } else {
-      connection.run(`PRAGMA ${name} = ${isOn ? "ON" : "OFF"}`);
-    }
   }
 }

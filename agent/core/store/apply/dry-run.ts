@@ -4,8 +4,10 @@ import { BATCH_RESULT_BYTES, PAGE_BYTES, SESSION_RESPONSE_BYTES_MAX, SLOW_CALL_M
 import { StatementError } from "../data/statement-error.ts";
 import type { CommandResult, SessionGuard, SqlWrite } from "../data/types.ts";
 import { refuseDoubleQuotedText } from "../engine/database-check.ts";
+import type { DatabaseFile } from "../engine/database-file.ts";
 import { withMemoryLimit } from "../engine/sqlite-wasm.ts";
 import { mayHoldQuotedText, readSqlShape } from "../sql/sql-shape.ts";
+import type { DryRunLimit } from "../store.ts";
 import type { DryRun } from "../worker-protocol.ts";
 import type { AppFile } from "./app-file.ts";
 import { TransactionLostError } from "./command-runner.ts";
@@ -26,22 +28,34 @@ function writesTooMuch(bytesMax: number): string {
  * any other error, such as `too-expensive`, SQLite's transaction has ended and the databases must be reopened.
  */
 export function dryRun(app: AppFile, options: DryRun): void {
-  const { file } = app;
-  const { wasm, inTransaction } = file.connection;
-  const { bytesMax, memoryBytesMax } = options.limit;
+  const rollBack = beginTrial(app.file);
+  const refusal = withinLimit(app.file, options.limit, () => runBatches(app, options));
+  rollBack();
+  if (refusal !== null) throw refusal;
+}
+
+/** Begins work that will never be committed. Returns the function that rolls it back. */
+export function beginTrial(file: DatabaseFile): () => void {
+  const { inTransaction } = file.connection;
   file.run(inTransaction ? "SAVEPOINT dry_run" : "BEGIN IMMEDIATE");
-  let refusal: StatementError | null;
-  wasm.writes.limit(bytesMax);
+  return () => {
+    for (const sql of inTransaction ? ["ROLLBACK TO dry_run", "RELEASE dry_run"] : ["ROLLBACK"])
+      file.run(sql);
+  };
+}
+
+/** Limits the memory and the disk writes of `run`, of which `spentBytes` are used up. If this throws, the databases must be reopened. */
+export function withinLimit<T>(file: DatabaseFile, limit: DryRunLimit, run: () => T, spentBytes = 0): T {
+  const { wasm } = file.connection;
+  wasm.writes.limit(limit.bytesMax - spentBytes);
   try {
-    refusal = withMemoryLimit(wasm, () => runBatches(app, options), memoryBytesMax);
+    return withMemoryLimit(wasm, run, limit.memoryBytesMax);
   } catch (error) {
-    if (wasm.writes.isExceeded) throw new TrivetError("too-expensive", writesTooMuch(bytesMax));
+    if (wasm.writes.isExceeded) throw new TrivetError("too-expensive", writesTooMuch(limit.bytesMax));
     throw error instanceof TransactionLostError ? new TrivetError("too-expensive", LOSES_TRANSACTION) : error;
   } finally {
     wasm.writes.limit(Number.POSITIVE_INFINITY);
   }
-  for (const sql of inTransaction ? ["ROLLBACK TO dry_run", "RELEASE dry_run"] : ["ROLLBACK"]) file.run(sql);
-  if (refusal !== null) throw refusal;
 }
 
 function runBatches(app: AppFile, { batches, limit, started }: DryRun): StatementError | null {

@@ -16,7 +16,8 @@ import { type PreparedStatement, toNumberIfExact } from "../engine/prepared-stat
 import { encodeIfSmall } from "../sql/encode-results.ts";
 import { parseStatements } from "../sql/parse-statements.ts";
 import { checkRequest } from "../sql/request-check.ts";
-import type { SqlCheck } from "../sql/sql-check.ts";
+import { joinResults, splitString } from "../sql/split-strings.ts";
+import { SEVERAL_STATEMENTS, type SqlCheck } from "../sql/sql-check.ts";
 import { COUNTED_VERBS, readSqlShape } from "../sql/sql-shape.ts";
 
 export interface RanStatement {
@@ -52,9 +53,13 @@ export function runQuery(file: DatabaseFile, { json, format }: Query): QueryResp
   const { inTransaction } = file.connection;
   const budget = new ResultBudget(QUERY_RESULT_LIMITS);
   try {
-    const statements = parseStatements(json);
-    const results = checkRequest(statements).map((check, nth) =>
-      runRead(file, check, statements[nth]?.parameters ?? [], budget),
+    const strings = parseStatements(json).map(splitString);
+    const statements = strings.flat();
+    const results = joinResults(
+      strings,
+      checkRequest(statements).map((check, nth) =>
+        runRead(file, check, statements[nth]?.parameters ?? [], budget),
+      ),
     );
     invariant(file.connection.inTransaction === inTransaction, "a query has ended the open transaction");
     return (format && encodeIfSmall(results, format)) ?? results;
@@ -64,7 +69,7 @@ export function runQuery(file: DatabaseFile, { json, format }: Query): QueryResp
 }
 
 /** Runs a statement unless its text shows that it might write. Toggling SQLite's `query_only` instead would recompile every statement. */
-function runRead(
+export function runRead(
   file: DatabaseFile,
   check: SqlCheck,
   parameters: SqlParameters,
@@ -98,10 +103,7 @@ function requireExpected({ expect }: SqlStatement, changes: number): void {
 /** Throws if the SQL has more than one statement, because SQLite would compile the first and silently ignore the rest. */
 function requireSingle({ prepared }: CachedStatement): void {
   if (prepared.tail === "" || readSqlShape(prepared.tail).tokens.length === 0) return;
-  throw new StatementError(
-    "several-statements",
-    "The string contains more than one statement. Send the statements as a list.",
-  );
+  throw new StatementError("several-statements", SEVERAL_STATEMENTS);
 }
 
 function readRows(prepared: PreparedStatement, hasRow: boolean, budget: ResultBudget): StatementResult {

@@ -156,6 +156,13 @@ export const WRITE_WAIT_MS_MAX = 1_000;
 export const READ_BLOCKING_SHARE = 0.1;
 /** Queries share a time budget for blocking writes, which refills over time. No query starts while less than this is left. */
 export const READ_BLOCKING_MS_MIN = 200;
+/**
+ * Any other call rolls an open transaction back, and its next statement must then replay the earlier ones. After a replay, other calls wait
+ * this many times as long as the replay took, up to `REPLAY_PAUSE_MS_MAX`. So a busy reader slows a transaction down by a constant factor,
+ * where it would otherwise take quadratic time.
+ */
+export const REPLAY_PAUSE_FACTOR = 3;
+export const REPLAY_PAUSE_MS_MAX = 100;
 /** A query that runs for less than this never counts as blocking writes, because short queries and writes interleave well anyway. */
 export const SLOW_CALL_MS = 50;
 

@@ -1,6 +1,6 @@
 import type { ResultLimits } from "./limits.ts";
 import { StatementError } from "./statement-error.ts";
-import type { SqlParameter, SqlParameters, SqlStatement, SqlValue } from "./types.ts";
+import type { SqlParameter, SqlParameters, SqlStatement, SqlValue, StatementResult } from "./types.ts";
 
 /** Tracks the size of one request's results. Throws a `StatementError` `result-too-large` once they exceed a limit. */
 export class ResultBudget {
@@ -38,6 +38,14 @@ function refuse(limit: string): never {
 export function valueBytes(value: SqlParameter): number {
   if (typeof value === "string") return Buffer.byteLength(value);
   return value instanceof Uint8Array ? value.byteLength : 8;
+}
+
+/** Returns the sum of `valueBytes` over a result's rows. */
+export function rowBytes(result: StatementResult): number {
+  let bytes = 0;
+  for (const row of result.kind === "rows" ? result.values : [])
+    for (const value of row) bytes += valueBytes(value);
+  return bytes;
 }
 
 /** Returns the total size of the SQL and the parameters. */

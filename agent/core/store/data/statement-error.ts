@@ -30,6 +30,16 @@ export function toErrorResult(error: unknown): ErrorResult {
   throw error;
 }
 
+/** Runs `act` and returns `result`. If `act` throws a deterministic error, returns that error as the result. */
+export function orError(result: StatementResult, act: () => void): StatementResult {
+  try {
+    act();
+    return result;
+  } catch (error) {
+    return toErrorResult(error);
+  }
+}
+
 /**
  * An error from SQLite. `resultCode` is the extended result code from sqlite3.h.
  * Two kinds must never be confused. An error that every replica gets (constraint, syntax, oversized value) is a result. An error that only

@@ -83,6 +83,28 @@ export interface SqlWrite {
   /** If true, the statements are atomic. Otherwise each one succeeds or fails on its own. */
   readonly transaction: boolean;
   readonly statements: readonly SqlStatement[];
+  /** Set if the write commits an interactive transaction. The write then has a single result, that of the COMMIT. */
+  readonly transcript?: Transcript | undefined;
+}
+
+/** The values that make SQL deterministic. */
+export interface Stamp extends Timestamped {
+  /** The 16-byte seed for random() and randomblob(). */
+  readonly seed: Uint8Array;
+}
+
+/**
+ * How the leader has run the statements of an interactive transaction, which is one that spans requests. Every node repeats that run, with
+ * the transaction's own time and seed. A statement that fails does not end such a transaction, and the statements may include savepoints.
+ */
+export interface Transcript extends Stamp {
+  /** The SHA-256 of the results that the client has seen. If the statements now give other results, the transaction is rolled back. */
+  readonly digest: Uint8Array;
+}
+
+/** A statement of an interactive transaction. See the function `isLogged`. */
+export interface DraftStatement extends SqlStatement {
+  readonly isLogged: boolean;
 }
 
 /** Applies one request to etcd's key space atomically. */
@@ -107,10 +129,8 @@ export type Write = SqlWrite | KvWrite | StreamWrite;
  *
  * The command's result is of the kind `batch`, unless `session` is expired or stale.
  */
-export interface BatchCommand<Each extends Write = Write> extends Timestamped {
+export interface BatchCommand<Each extends Write = Write> extends Stamp {
   readonly kind: "batch";
-  /** The 16-byte seed for random() and randomblob(). */
-  readonly seed: Uint8Array;
   /** The session of the node that has forwarded the batch. */
   readonly session: SessionGuard | null;
   readonly of: Each["kind"];

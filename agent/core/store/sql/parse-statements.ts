@@ -1,6 +1,8 @@
 import { isJsonObject } from "../../../platform/encoding/codec.ts";
 import { JsonReal, parseJson } from "../../../platform/encoding/parse-json.ts";
+import { writeJson } from "../../../platform/encoding/write-json.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import { isSqlReal } from "../data/codecs.ts";
 import type { SqlParameter, SqlParameters, SqlStatement } from "../data/types.ts";
 
 /** A request with more statements is almost certainly a mistake, and would delay all other writes. */
@@ -30,6 +32,20 @@ export function parseStatements(text: string): readonly SqlStatement[] {
     throw wrongShape("request body", `${value.length} statements exceed the limit of ${STATEMENTS_MAX}`);
   }
   return value.map((item, index) => parseStatement(item, `statement ${index + 1}`));
+}
+
+/** The inverse of `parseStatements`, for statements without `expect`. */
+export function formatStatements(statements: readonly SqlStatement[]): string {
+  // The exponent marks a whole number as a REAL.
+  const formatValue = (value: SqlParameter): string =>
+    isSqlReal(value) ? value[0].toExponential() : writeJson(value);
+  const format = ({ sql, parameters }: SqlStatement): string => {
+    const values = Array.isArray(parameters)
+      ? parameters.map(formatValue)
+      : Object.entries(parameters).map(([name, value]) => `{${writeJson(name)}:${formatValue(value)}}`);
+    return `[${[writeJson(sql), ...values]}]`;
+  };
+  return `[${statements.map(format)}]`;
 }
 
 function parseStatement(item: unknown, where: string): SqlStatement {
@@ -109,7 +125,7 @@ function parseParameters(found: readonly unknown[], where: string): SqlParameter
 }
 
 /** Strips the prefix from `:a`, `@a` or `$a`. As in rqlite, the prefix is optional. */
-function bareName(name: string): string {
+export function bareName(name: string): string {
   return /^[:@$]/.test(name) ? name.slice(1) : name;
 }
 

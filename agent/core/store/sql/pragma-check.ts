@@ -49,6 +49,12 @@ export function parseScopedPragma(sql: string): ScopedPragma | null {
   return verb === "PRAGMA" && !isExplain ? readScopedPragma(tokens) : null;
 }
 
+/** Returns the name of the PRAGMA whose value `sql` asks for, or null for any other statement. */
+export function readPragmaQuery(sql: string): string | null {
+  const { verb, isExplain, tokens } = readSqlShape(sql, SCOPED_PRAGMA_TOKENS_MAX);
+  return verb === "PRAGMA" && !isExplain && readArgument(tokens) === null ? readName(tokens) : null;
+}
+
 /** True if a command has a PRAGMA that changes how its other statements run. */
 export function hasScopedPragma({
   transaction,
@@ -137,7 +143,7 @@ export function emulatePragma(tokens: SqlTokens): StatementResult | null {
   return isAccepted ? NOTHING_CHANGED : null;
 }
 
-function singleRow(row: Readonly<Record<string, SqlValue>>): StatementResult {
+export function singleRow(row: Readonly<Record<string, SqlValue>>): StatementResult {
   const values = Object.values(row);
   const types = values.map((value) => (typeof value === "string" ? "text" : "integer"));
   return { kind: "rows", columns: Object.keys(row), types, values: [values] };

@@ -51,6 +51,9 @@ type SqlVerdict =
 
 export const TOO_MANY_TOKENS = `The request exceeds the limit of ${TOKENS_MAX} SQL tokens. Pass values as parameters, or send several requests.`;
 
+export const SEVERAL_STATEMENTS =
+  "The string contains more than one statement, so it cannot have parameters. Send the statements as a list.";
+
 type Refusal = Extract<SqlVerdict, { readonly ok: false }>;
 
 /** Names with this prefix are reserved for the store, regardless of case. */
@@ -89,12 +92,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
     return refuse("nul-in-sql", "The statement contains a NUL character. Pass such text as a parameter.");
   }
   if (shape.tokenCount > TOKENS_MAX) return refuse("too-large", TOO_MANY_TOKENS);
-  if (shape.hasSecond) {
-    return refuse(
-      "several-statements",
-      "The string contains more than one statement. Send the statements as a list.",
-    );
-  }
+  if (shape.hasSecond) return refuse("several-statements", SEVERAL_STATEMENTS);
   if (shape.tokens.length === 0)
     return refuse("empty-statement", "The statement is empty. Send one SQL statement.");
   const reads = shape.isExplain || readsOnly(shape);
@@ -156,7 +154,7 @@ function checkVerb({ verb, tokens, isExplain }: SqlShape): Refusal | null {
   if (TRANSACTION_VERBS.has(verb)) {
     const refusal = refuse(
       "transaction-control",
-      `${verb} is not supported: a transaction cannot span requests. Send all the statements in one request with ?transaction.`,
+      `${verb} is not supported here. Send all the statements in one request with ?transaction, or use a libSQL driver, whose transactions can span requests.`,
     );
     if (isExplain || !FRAME.includes(verb)) return refusal;
     return { ...refusal, frame: verb === "BEGIN" ? "begin" : "end" };

@@ -18,6 +18,7 @@ import type {
   ResponseTo,
   SessionGuard,
   SqlWrite,
+  Stamp,
   StateRequest,
   StoreEntry,
 } from "../data/types.ts";
@@ -26,6 +27,7 @@ import { SnapshotSource } from "../snapshot/snapshot-source.ts";
 import { recoverInstall } from "../snapshot/swap-databases.ts";
 import {
   type BackupOptions,
+  type Draft,
   type DryRunOptions,
   type DryRunResult,
   type Store,
@@ -42,6 +44,7 @@ import {
 import { CallTimeouts } from "./call-timeouts.ts";
 import { DamageAlarm, scrubForever } from "./damage.ts";
 import { StoreView } from "./store-view.ts";
+import { WorkerDraft } from "./worker-draft.ts";
 import { type Call, WorkerSupervisor } from "./worker-supervisor.ts";
 import { runFileThread, storeWorkerUrl } from "./worker-thread.ts";
 
@@ -88,6 +91,7 @@ class SqliteStore extends StoreView implements Store {
   readonly #alarm: DamageAlarm;
   readonly #source: SnapshotSource;
   readonly #installer: SnapshotInstaller;
+  #lastDraftId = 0;
   #scrubbing: Scope | undefined;
   #closed: Promise<void> | undefined;
 
@@ -185,6 +189,18 @@ class SqliteStore extends StoreView implements Store {
     } catch (error) {
       return { passed: Atomics.load(started, 0), error };
     }
+  }
+
+  openDraft(stamp: Stamp): Draft {
+    this.#requireOpen();
+    const { clock } = this.#options;
+    return new WorkerDraft({
+      id: ++this.#lastDraftId,
+      stamp,
+      clock,
+      worker: this.#worker,
+      timeouts: this.#timeouts,
+    });
   }
 
   async checkpoint(): Promise<LogPosition> {

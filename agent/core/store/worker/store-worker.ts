@@ -5,6 +5,7 @@ import { isDiskFull } from "../../../platform/files/disk-space.ts";
 import { InvariantError, invariant } from "../../../platform/invariant.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
 import { TransactionLostError } from "../apply/command-runner.ts";
+import { DraftRunner } from "../apply/draft-runner.ts";
 import { dryRun } from "../apply/dry-run.ts";
 import { runQuery } from "../apply/run-statement.ts";
 import { StateMachine } from "../apply/state-machine.ts";
@@ -25,9 +26,11 @@ import { checkFiles } from "../engine/database-check.ts";
 import { loadSqliteWasm, type SqliteWasm, withMemoryLimit } from "../engine/sqlite-wasm.ts";
 import {
   callFailed,
+  type DraftStep,
   type FailureCause,
   isCancellable,
   isRead,
+  isTrial,
   type PackedEntries,
   type StoreState,
   unpackEntries,
@@ -52,6 +55,7 @@ class StoreWorker {
   readonly #port: MessagePort;
   readonly #control: WorkerControl;
   readonly #machine: StateMachine;
+  readonly #drafts = new DraftRunner();
   readonly #wasm: SqliteWasm;
   readonly #directory: string;
   #commitTimer: NodeJS.Timeout | undefined;
@@ -74,6 +78,7 @@ class StoreWorker {
     readState: (request) => this.#read(() => this.#machine.readState(request), responseBytes),
     hasResponse: (session, timeMs) => this.#machine.app.hasResponse(session, timeMs),
     dryRun: (options) => dryRun(this.#machine.app, options),
+    runDraft: (step) => this.#drafts.run(this.#machine.app, step),
     checkpoint: (vacuumPages) => {
       const position = this.#machine.checkpoint(vacuumPages);
       this.#reportCommitted();
@@ -129,8 +134,9 @@ class StoreWorker {
     const { id, method } = request;
     if (isRead(method)) this.#control.waitUntilRead(UNREAD_BYTES_MAX);
     else this.#post();
+    if (this.#drafts.isOpen && !this.#continuesDraft(request)) this.#suspendDraft();
     // Commit before the call is marked as running, so that a slow or failed commit is not blamed on the dry run.
-    if (method === "dryRun" && this.#machine.app.hasVirtualTableOpen) this.#commit();
+    if (isTrial(method) && !this.#drafts.isOpen && this.#machine.app.hasVirtualTableOpen) this.#commit();
     this.#control.setRunningCall(id);
     const bytesBefore = this.#unsentBytes;
     const outcome = this.#run(request);
@@ -138,7 +144,17 @@ class StoreWorker {
     this.#control.setRunningCall(0);
     this.#unsent.push({ kind: "response", id, ranMs, bytes: this.#unsentBytes - bytesBefore, ...outcome });
     if (!isRead(method) || ranMs > GATHERED_MS_MAX || this.#unsentBytes > GATHERED_BYTES_MAX) this.#post();
-    if (!isRead(method) && !this.#hasStopped) this.#maybeCommit();
+    if (!isRead(method) && !this.#hasStopped && !this.#drafts.isOpen) this.#maybeCommit();
+  }
+
+  #continuesDraft({ method, args }: WorkerRequest): boolean {
+    return method === "runDraft" && (args[0] as DraftStep).earlier === undefined;
+  }
+
+  #suspendDraft(): void {
+    this.#drafts.suspend();
+    // A rollback does not restore the query planner's statistics, but a commit reloads them.
+    if (this.#machine.app.runner.hasChangedSchema) this.#commit();
   }
 
   /** Runs one call, and returns its value or error. Throws instead if the error affects the whole store. */
@@ -149,7 +165,7 @@ class StoreWorker {
     } catch (error) {
       // After a disk error in a dry run, applying entries would fail too. Fail this store, so that the next leader can run the write.
       const isBadDisk =
-        method === "dryRun" && isIoError(error) && classifyFailure(error, this.#directory) !== "full";
+        isTrial(method) && isIoError(error) && classifyFailure(error, this.#directory) !== "full";
       if (!isCancellable(method) || isDamage(error) || isBadDisk) throw error;
       if (!(error instanceof StatementError)) {
         this.#hasStopped = true;
@@ -268,6 +284,7 @@ class StoreWorker {
    * right after the commit, because a new worker does not apply committed entries again.
    */
   #commit(): void {
+    this.#drafts.suspend();
     this.#machine.commit();
     this.#reportCommitted();
   }

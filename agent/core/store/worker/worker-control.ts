@@ -2,7 +2,7 @@ import { existsSync, readFileSync, readlinkSync } from "node:fs";
 import { basename } from "node:path";
 import { systemErrorCode } from "../../../platform/files/directory.ts";
 import { CALLS_IN_FLIGHT_MAX } from "../data/limits.ts";
-import { valueBytes } from "../data/result-budget.ts";
+import { rowBytes } from "../data/result-budget.ts";
 import type { QueryResponse, StateResponse } from "../data/types.ts";
 
 const RUNNING_CALL = 0;
@@ -106,12 +106,10 @@ function uptimeMs(): number {
   return (seconds * 1_000 + Math.floor(nanoseconds / 1_000_000)) | 0;
 }
 
-/** Returns the size of a query's response: its length if it is a string, and otherwise the sum of `valueBytes` over all rows. */
+/** Returns the size of a query's response: its length if it is a string, and otherwise the sum of `rowBytes` over all results. */
 export function resultBytes(results: QueryResponse): number {
   if (typeof results === "string") return results.length;
-  return sum(results, (result) =>
-    result.kind === "rows" ? sum(result.values, (row) => sum(row, valueBytes)) : 0,
-  );
+  return sum(results, rowBytes);
 }
 
 /** The bytes of the bodies, keys and events in a response. */

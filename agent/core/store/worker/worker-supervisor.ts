@@ -69,6 +69,7 @@ export class WorkerSupervisor {
   /** The calls that were sent to the thread and have no response yet, by ID. */
   readonly #sent = new Map<number, PendingCall>();
   #lastId = 0;
+  #reservations = 0;
   #thread: WorkerThread | null = null;
   /** False while a thread starts or ends. */
   #isReady = false;
@@ -161,6 +162,17 @@ export class WorkerSupervisor {
     this.#send();
   }
 
+  /** Keeps all calls but `runDraft` in the queue, until the returned function is called. That function is idempotent. */
+  reserve(): () => void {
+    let count = 1;
+    this.#reservations += count;
+    return () => {
+      this.#reservations -= count;
+      count = 0;
+      this.#send();
+    };
+  }
+
   /** Restarts the thread, and runs `swap` while the database files are closed. Resolves once they reopen. A failed `swap` is fatal. */
   replaceFiles(swap: () => Promise<void>): Promise<void> {
     invariant(this.#swapFiles === null, "the files are being replaced already");
@@ -230,8 +242,12 @@ export class WorkerSupervisor {
 
   /** Picks the next call. Reads go after other calls, to see newer data. `close` goes last, so it forces paused reads to be sent. */
   #takeNext(): PendingCall | undefined {
-    const first = this.#waiting.findIndex(({ method }) => !isRead(method) && method !== "close");
+    const isReserved = this.#reservations > 0;
+    const first = this.#waiting.findIndex(({ method }) =>
+      isReserved ? method === "runDraft" : !isRead(method) && method !== "close",
+    );
     if (first >= 0) return this.#waiting.splice(first, 1)[0];
+    if (isReserved) return undefined;
     return this.areReadsPaused && this.#waiting.at(-1)?.method !== "close"
       ? undefined
       : this.#waiting.shift();

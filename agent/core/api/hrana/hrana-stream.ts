@@ -1,0 +1,204 @@
+import { int, list, struct, text } from "../../../platform/encoding/codec.ts";
+import type { JsonValue } from "../../../platform/encoding/write-json.ts";
+import { parseErrorCode } from "../../../platform/errors.ts";
+import { invariant } from "../../../platform/invariant.ts";
+import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import {
+  CONNECTION_STATE,
+  type ConnectionState,
+  NEW_CONNECTION,
+  type SqlConnection,
+} from "../../datastore/sql-connection.ts";
+import type { CommandResult, SqlStatement, StatementResult } from "../../store/data/types.ts";
+import { bareName } from "../../store/sql/parse-statements.ts";
+import { COUNTED_VERBS, readSqlShape } from "../../store/sql/sql-shape.ts";
+import type { Condition, HranaRequest, HranaStatement, HranaStep } from "./hrana-requests.ts";
+import { encodeError, encodeResult } from "./hrana-results.ts";
+
+/** What a baton holds. */
+interface StreamState {
+  readonly connection: ConnectionState;
+  /** The texts of `store_sql`. */
+  readonly stored: readonly { readonly id: number; readonly sql: string }[];
+}
+
+const BATON = struct<StreamState>({
+  connection: CONNECTION_STATE,
+  stored: list(struct({ id: int, sql: text })),
+});
+/** The stored texts travel with every request. libSQL's driver stores up to 30 texts of 5,000 characters. */
+const STORED_MAX = { texts: 256, length: 256 * 1024 };
+
+/**
+ * A stream is Hrana's word for a connection. Each response has a baton, which the client sends with its next request. Here the baton is the
+ * stream's whole state, so any node can serve the next request, and an idle stream costs nothing and never expires.
+ */
+export class HranaStream {
+  /** The SQL that this request has run. */
+  readonly texts: string[] = [];
+  readonly #connection: SqlConnection;
+  readonly #stored: Map<number, string>;
+  #isClosed = false;
+
+  /** Continues the stream of `baton`, or opens a new one. Throws `bad-parameter`. */
+  constructor(baton: string | null, connect: (state: ConnectionState) => SqlConnection) {
+    const { connection, stored } =
+      baton === null ? { connection: NEW_CONNECTION, stored: [] } : parseBaton(baton);
+    this.#connection = connect(connection);
+    this.#stored = new Map(stored.map(({ id, sql }) => [id, sql]));
+  }
+
+  /** Null once the stream is closed. */
+  get baton(): string | null {
+    if (this.#isClosed) return null;
+    const stored = Array.from(this.#stored, ([id, sql]) => ({ id, sql }));
+    return Buffer.from(BATON.encode({ connection: this.#connection.state, stored })).toString("base64url");
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#connection.close();
+  }
+
+  /** Resolves with Hrana's `StreamResult`. */
+  async handle(request: HranaRequest): Promise<JsonValue> {
+    try {
+      if (this.#isClosed) throw wrongRequest("The stream is closed.");
+      return { type: "ok", response: { type: request.type, ...(await this.#respond(request)) } };
+    } catch (error) {
+      if (!isTrivetError(error)) throw error;
+      return { type: "error", error: encodeError(error) };
+    }
+  }
+
+  async #respond(request: HranaRequest): Promise<Readonly<Record<string, JsonValue>>> {
+    switch (request.type) {
+      case "execute":
+        return { result: this.#encode(await this.#runOne(this.#statementOf(request.stmt)), request.stmt) };
+      case "sequence":
+        await this.#runOne({ sql: this.#sqlOf(request), parameters: [] });
+        return {};
+      case "batch":
+        return { result: await this.#runBatch(request.batch.steps) };
+      case "store_sql":
+        this.#store(request.sql_id, request.sql);
+        return {};
+      case "close_sql":
+        this.#stored.delete(request.sql_id);
+        return {};
+      case "get_autocommit":
+        return { is_autocommit: this.#holds({ type: "is_autocommit" }, []) };
+      case "close":
+        this.close();
+        return {};
+      case "describe":
+        throw wrongRequest("Describing a statement is not supported. Run it instead.");
+    }
+  }
+
+  async #runOne(statement: SqlStatement): Promise<StatementResult> {
+    const [result] = await this.#run([statement]);
+    invariant(result !== undefined, "a statement has no result");
+    if (result.kind === "error") throw new TrivetError(parseErrorCode(result.code), result.message);
+    return result;
+  }
+
+  async #runBatch(steps: readonly HranaStep[]): Promise<JsonValue> {
+    const statements = steps.map(({ stmt }) => this.#statementOf(stmt));
+    /** Has no element for a step that was skipped. */
+    const outcomes: (StatementResult | undefined)[] = [];
+    for (let at = 0; at < steps.length; ) {
+      const condition = steps[at]?.condition;
+      // Drivers make each step depend on the one before. Such a chain can go to the leader in one request.
+      let end = at + 1;
+      while (followsSuccess(steps[end], end)) end++;
+      const results =
+        condition && !this.#holds(condition, outcomes) ? [] : await this.#run(statements.slice(at, end));
+      for (const [nth, result] of results.entries()) outcomes[at + nth] = result;
+      at = end;
+    }
+    const encode = ({ stmt }: HranaStep, nth: number): JsonValue => {
+      const result = outcomes[nth];
+      return result === undefined || result.kind === "error" ? null : this.#encode(result, stmt);
+    };
+    const errors = steps
+      .map((_, nth) => outcomes[nth])
+      .map((result) => (result?.kind === "error" ? encodeError(result) : null));
+    return { step_results: steps.map(encode), step_errors: errors };
+  }
+
+  #run(statements: readonly SqlStatement[]): Promise<CommandResult> {
+    for (const { sql } of statements) this.texts.push(sql);
+    return this.#connection.run(statements);
+  }
+
+  #encode(result: StatementResult, stmt: HranaStatement): JsonValue {
+    const sql = this.#sqlOf(stmt);
+    const isWrite = /\breturning\b/i.test(sql) && COUNTED_VERBS.has(readSqlShape(sql).verb);
+    return encodeResult(result, { isWrite, wantsRows: stmt.want_rows });
+  }
+
+  #holds(condition: Condition, outcomes: readonly (StatementResult | undefined)[]): boolean {
+    switch (condition.type) {
+      case "ok":
+      case "error": {
+        const result = outcomes[condition.step];
+        return result !== undefined && (result.kind === "error") === (condition.type === "error");
+      }
+      case "not":
+        return !this.#holds(condition.cond, outcomes);
+      case "and":
+        return condition.conds.every((each) => this.#holds(each, outcomes));
+      case "or":
+        return condition.conds.some((each) => this.#holds(each, outcomes));
+      case "is_autocommit":
+        return this.#connection.state.transaction === null;
+    }
+  }
+
+  #statementOf(stmt: HranaStatement): SqlStatement {
+    const { args, named_args: named } = stmt;
+    if (args.length > 0 && named.length > 0)
+      throw wrongRequest("Positional and named parameters cannot be mixed.");
+    const parameters =
+      named.length > 0 ? Object.fromEntries(named.map(({ name, value }) => [bareName(name), value])) : args;
+    return { sql: this.#sqlOf(stmt), parameters };
+  }
+
+  #sqlOf({ sql, sql_id: id }: Pick<HranaStatement, "sql" | "sql_id">): string {
+    const found = sql ?? this.#stored.get(id ?? Number.NaN);
+    if (found === undefined) throw wrongRequest("A statement needs `sql`, or the `sql_id` of a stored text.");
+    return found;
+  }
+
+  #store(id: number, sql: string): void {
+    const length = [...this.#stored.values(), sql].reduce((sum, each) => sum + each.length, 0);
+    if (this.#stored.size >= STORED_MAX.texts || length > STORED_MAX.length)
+      throw new TrivetError(
+        "too-large",
+        `The stored SQL exceeds the limit of ${STORED_MAX.texts} texts or ${STORED_MAX.length} characters.`,
+      );
+    this.#stored.set(id, sql);
+  }
+}
+
+/** True if the step at index `at` runs exactly if the one before it has succeeded. */
+function followsSuccess(step: HranaStep | undefined, at: number): boolean {
+  return step?.condition?.type === "ok" && step.condition.step === at - 1;
+}
+
+function parseBaton(baton: string): StreamState {
+  try {
+    return BATON.decode(Buffer.from(baton, "base64url"));
+  } catch (cause) {
+    throw new TrivetError(
+      "bad-parameter",
+      "Invalid baton. Send the one from the last response, or null to open a stream.",
+      { cause },
+    );
+  }
+}
+
+function wrongRequest(message: string): TrivetError {
+  return new TrivetError("wrong-shape", message);
+}

@@ -1,0 +1,336 @@
+import { LRUCache } from "lru-cache";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Timeout } from "../../../platform/async/scope.ts";
+import { errorTraits } from "../../../platform/errors.ts";
+import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import { errorResult } from "../../store/data/statement-error.ts";
+import type { CommandResult, SessionGuard } from "../../store/data/types.ts";
+import { isStoreEnded, type Store } from "../../store/store.ts";
+import type { Deadline } from "../deadline.ts";
+import { BARRIER, FLOWS_KEPT } from "../proposal.ts";
+import { isForgotten, isMisdirected, notLeader, overloaded, stopping } from "../sql-errors.ts";
+import type { Ticket, TransactionRequest, TransactionResponse } from "../transaction-request.ts";
+import { DRY_RUN_MS, INDIVISIBLE_DRY_RUN_MS, writtenBytesMax } from "./dry-run-rules.ts";
+import type { IndexReads } from "./index-reads.ts";
+import type { Applied } from "./proposals.ts";
+import type { Proposer } from "./proposer.ts";
+import { type CheckedStatement, checkStep, Recording } from "./recording.ts";
+import type { WriteLock } from "./write-lock.ts";
+
+/** After this long, a transaction is rolled back as soon as another writer waits. A running statement may add `WRITE_WAIT_MS_MAX`. */
+export const CONTENDED_MS_MAX = 4_000;
+/** A flow that has run into that limit gets this one instead for `STALL_MEMORY_MS`, so that it cannot hold the lock most of the time. */
+const CONTENDED_AFTER_STALL_MS_MAX = 500;
+const STALL_MEMORY_MS = 30_000;
+/** The limit while nobody waits. It is long enough for a person at a prompt. */
+const OPEN_MS_MAX = 300_000;
+/** Each transaction that waits for the lock holds one of the bus's request slots, and most of those must stay free. */
+const WAITING_MAX = 256;
+/** For this many transactions, the leader remembers how they ended. */
+const ENDED_KEPT = 1024;
+
+interface TransactionsOptions extends Pick<Context, "scope" | "clock" | "random"> {
+  readonly proposer: Pick<
+    Proposer,
+    "propose" | "leads" | "term" | "settled" | "stampWhenSettled" | "dryRunLimit"
+  >;
+  readonly reads: Pick<IndexReads, "confirmLeadership">;
+  readonly store: Pick<Store, "openDraft" | "dataBytes">;
+  readonly lock: WriteLock;
+  /** Called when `isMigrating` has become false. */
+  readonly onMigrated: () => void;
+}
+
+/** The transaction that owns the write lock. */
+interface Owner {
+  readonly id: string;
+  readonly flow: string;
+  readonly term: number;
+  readonly recording: Recording;
+  /** When it got the lock. */
+  readonly sinceMs: number;
+  /** How long its statements have run as part of a migration. Up to `INDIVISIBLE_DRY_RUN_MS` of that do not count against its limits. */
+  migratedMs: number;
+  isMigration: boolean;
+  /** True while the leader works on it, as opposed to waiting for the client. */
+  isBusy: boolean;
+  /** The number of requests so far, and the key and the response of the last one, in case that is sent again. */
+  steps: number;
+  key: string;
+  response: Promise<TransactionResponse> | null;
+}
+
+/**
+ * Runs interactive transactions on the leader, one at a time:
+ *
+ * take the write lock -> wait until the log is applied -> run each statement in a draft -> propose them all as one write -> release the lock
+ *
+ * While a transaction owns the lock, no other SQL write enters the log, so its reads stay valid. It exists only in this leader's memory, and
+ * is aborted when the term changes. Its first step confirms the leadership as a linearizable read does, so a transaction that only reads is
+ * strictly serializable without a commit.
+ */
+export class Transactions {
+  readonly #options: TransactionsOptions;
+  readonly #timeout: Timeout;
+  #owner: Owner | null = null;
+  /** The first steps that have no response yet, by their key. */
+  readonly #beginning = new Map<string, Promise<TransactionResponse>>();
+  /** The outcome of each recent transaction that has been aborted or asked to commit, by its id. */
+  readonly #ended = new LRUCache<string, Promise<CommandResult>>({ max: ENDED_KEPT });
+  /** When each flow has last run into `CONTENDED_MS_MAX`. */
+  readonly #stalledMs = new LRUCache<string, number>({ max: FLOWS_KEPT });
+
+  constructor(options: TransactionsOptions) {
+    this.#options = options;
+    this.#timeout = options.scope.timeout();
+    options.scope.defer(() => this.#abort(this.#owner, leaderChanged()));
+  }
+
+  /**
+   * True while a transaction that changes the schema runs a statement. That may take a minute, so no entry may enter the log meanwhile. The
+   * store could not apply it, and would look stuck.
+   */
+  get isMigrating(): boolean {
+    return this.#owner?.isMigration === true && this.#owner.isBusy;
+  }
+
+  /**
+   * See `TransactionRequest`. Any error of `begin` or `run` ends the transaction. They reject with `transaction-aborted`, or like
+   * `Proposer.propose`. A `commit` that is certain to have failed resolves with the error as its result, and otherwise rejects.
+   */
+  async handle(request: TransactionRequest, deadline: Deadline): Promise<TransactionResponse> {
+    if (!this.#options.proposer.leads()) throw notLeader();
+    if (request.kind === "begin") return this.#beginOnce(request, deadline);
+    const { ticket } = request;
+    if (request.kind === "commit")
+      return { ticket, results: await this.#commit(ticket, request.session, deadline) };
+    const owner = this.#find(ticket);
+    if (request.kind === "rollback") {
+      this.#abort(owner, aborted("its client has ended it"));
+      return { ticket, results: [] };
+    }
+    if (owner === null) throw await this.#whyEnded(ticket);
+    if (owner.response !== null && request.key === owner.key) return owner.response;
+    owner.key = request.key;
+    return this.#step(owner, deadline, () => {
+      if (ticket.steps !== owner.steps - 1) throw outOfOrder();
+      return checkStep(request.statements);
+    });
+  }
+
+  /** Call this when this member may have lost leadership. */
+  progressed(): void {
+    const owner = this.#owner;
+    if (owner !== null && !this.#options.proposer.leads(owner.term)) this.#abort(owner, leaderChanged());
+  }
+
+  /** Returns the transaction if it is open. */
+  #find({ id }: Ticket): Owner | null {
+    return this.#owner?.id === id && !this.#ended.has(id) ? this.#owner : null;
+  }
+
+  #beginOnce(
+    request: TransactionRequest & { kind: "begin" },
+    deadline: Deadline,
+  ): Promise<TransactionResponse> {
+    const { key } = request;
+    const known = this.#beginning.get(key) ?? (this.#owner?.key === key ? this.#owner.response : null);
+    if (known !== null) return known;
+    if (this.#beginning.size >= WAITING_MAX) throw overloaded();
+    const response = this.#begin(request, deadline).finally(() => this.#beginning.delete(key));
+    this.#beginning.set(key, response);
+    return response;
+  }
+
+  async #begin(
+    { key, client, statements }: TransactionRequest & { kind: "begin" },
+    deadline: Deadline,
+  ): Promise<TransactionResponse> {
+    const { proposer, reads, store, lock, clock, random } = this.#options;
+    const [step, { term }] = [checkStep(statements), proposer];
+    const flow = `${client} ${step.find(({ traits }) => traits.verb !== "PRAGMA")?.traits.fingerprint}`;
+    await deadline.race(reads.confirmLeadership(), notLeader);
+    if (!proposer.leads(term)) throw notLeader();
+    await lock.acquire(flow, deadline, this.#enforceLimits);
+    const stamp = await proposer.stampWhenSettled(term, deadline).catch((error: unknown) => {
+      lock.release();
+      throw error;
+    });
+    const id = Buffer.from(random.bytes(16)).toString("hex");
+    const recording = new Recording(store.openDraft(stamp), stamp);
+    const progress = {
+      sinceMs: clock.nowMs(),
+      migratedMs: 0,
+      isMigration: false,
+      isBusy: false,
+      steps: 0,
+      response: null,
+    };
+    this.#owner = { id, key, flow, term, recording, ...progress };
+    // The client has seen nothing yet, so it can begin again with the next leader.
+    return this.#step(this.#owner, deadline, () => step).catch((error: unknown) => {
+      throw proposer.leads(term) ? error : notLeader();
+    });
+  }
+
+  #step(
+    owner: Owner,
+    deadline: Deadline,
+    check: () => readonly CheckedStatement[],
+  ): Promise<TransactionResponse> {
+    const { clock, onMigrated } = this.#options;
+    const [ticket, startMs, wasBusy] = [{ id: owner.id, steps: ++owner.steps }, clock.nowMs(), owner.isBusy];
+    owner.isBusy = true;
+    const respond = async (): Promise<TransactionResponse> => {
+      try {
+        if (wasBusy) throw outOfOrder();
+        const results = await this.#run(owner, check(), deadline);
+        // Entries of another leader may have been applied before the statements ran.
+        this.progressed();
+        if (this.#owner !== owner) throw await this.#whyEnded(ticket);
+        return { ticket, results };
+      } catch (cause) {
+        const error = isStoreEnded(cause) ? stopping(cause) : cause;
+        this.#abort(owner, isTrivetError(error) && !isMisdirected(error) ? error : leaderChanged());
+        throw error;
+      } finally {
+        owner.isBusy = false;
+        if (owner.isMigration) {
+          owner.migratedMs += clock.nowMs() - startMs;
+          onMigrated();
+        }
+        this.#enforceLimits();
+      }
+    };
+    owner.response = respond();
+    return owner.response;
+  }
+
+  async #run(owner: Owner, step: readonly CheckedStatement[], deadline: Deadline): Promise<CommandResult> {
+    const { proposer, store, lock } = this.#options;
+    owner.isMigration ||= step.some(({ statement, traits }) => statement.isLogged && traits.mayChangeSchema);
+    const { isMigration } = owner;
+    if (isMigration) await proposer.settled(owner.term);
+    if (this.#owner !== owner) return [];
+    return owner.recording.run(step, {
+      limit: proposer.dryRunLimit(writtenBytesMax(isMigration, store)),
+      timeoutMs: Math.min(isMigration ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, deadline.remainingMs),
+      blockedMs: () => (isMigration ? 0 : lock.waitedMs),
+    });
+  }
+
+  async #commit(ticket: Ticket, session: SessionGuard | null, deadline: Deadline): Promise<CommandResult> {
+    const owner = this.#find(ticket);
+    if (owner !== null && (owner.isBusy || ticket.steps !== owner.steps)) this.#abort(owner, outOfOrder());
+    else if (owner !== null) this.#ended.set(owner.id, this.#propose(owner, session, deadline));
+    const known = this.#ended.get(ticket.id);
+    if (known !== undefined) return known;
+    if (session === null) return failure(leaderChanged());
+    // mark: transactions: a leader is asked about another leader's commit
+    // An empty batch gets the session's stored result if the commit was applied. Otherwise it uses up the sequence, so the commit never will be.
+    return resultOf(await this.#options.proposer.propose({ ...BARRIER, session }, deadline));
+  }
+
+  /** Keeps the lock until the entry is applied, which the next transaction would have to wait for anyway. */
+  async #propose(owner: Owner, session: SessionGuard | null, deadline: Deadline): Promise<CommandResult> {
+    const { id, term, recording } = owner;
+    const batch = { ...BARRIER, session, writes: [recording.proposal] };
+    recording.close();
+    try {
+      const results = resultOf(await this.#options.proposer.propose(batch, deadline, { term }));
+      // If the sender's session has expired, the entry has done nothing. The sender tries again with a new session.
+      if (results.some((result) => result.kind === "error" && isForgotten(result.code)))
+        this.#ended.delete(id);
+      return results;
+    } catch (error) {
+      if (isTrivetError(error) && errorTraits(error.code).outcome !== "unknown")
+        return failure(isMisdirected(error) ? leaderChanged() : error);
+      this.#ended.delete(id);
+      this.#release(owner);
+      throw error;
+    } finally {
+      if (this.#ended.has(id)) this.#release(owner);
+      else {
+        this.progressed();
+        this.#enforceLimits();
+      }
+    }
+  }
+
+  /** Aborts the owner if its time is up. Otherwise makes sure to be called again when it is. */
+  readonly #enforceLimits = (): void => {
+    const [{ clock, lock }, owner] = [this.#options, this.#owner];
+    if (owner === null || owner.isBusy || this.#ended.has(owner.id)) return;
+    const nowMs = clock.nowMs();
+    const hasStalled =
+      nowMs - (this.#stalledMs.get(owner.flow) ?? Number.NEGATIVE_INFINITY) < STALL_MEMORY_MS;
+    const contendedMs = hasStalled ? CONTENDED_AFTER_STALL_MS_MAX : CONTENDED_MS_MAX;
+    const limitMs = lock.isWanted ? contendedMs : OPEN_MS_MAX;
+    const leftMs = owner.sinceMs + limitMs + Math.min(owner.migratedMs, INDIVISIBLE_DRY_RUN_MS) - nowMs;
+    if (leftMs > 0) {
+      this.#timeout.setIfSooner(leftMs, this.#enforceLimits);
+      return;
+    }
+    // mark: transactions: a transaction has run out of time
+    if (limitMs === CONTENDED_MS_MAX) this.#stalledMs.set(owner.flow, nowMs);
+    this.#abort(owner, tooSlow(limitMs));
+  };
+
+  /** Does nothing if the transaction has ended, or is being committed. */
+  #abort(owner: Owner | null, reason: TrivetError): void {
+    if (owner === null || owner !== this.#owner || this.#ended.has(owner.id)) return;
+    this.#ended.set(owner.id, Promise.resolve(failure(reason)));
+    this.#release(owner);
+  }
+
+  #release(owner: Owner): void {
+    owner.recording.close();
+    this.#owner = null;
+    this.#options.lock.release();
+  }
+
+  async #whyEnded({ id }: Ticket): Promise<TrivetError> {
+    const [result] = (await this.#ended.get(id)) ?? failure(leaderChanged());
+    return new TrivetError(
+      "transaction-aborted",
+      result?.kind === "error" ? result.message : "The transaction has already ended.",
+    );
+  }
+}
+
+/** Returns the result of a batch's only write, or the batch's own error. A batch without writes means that the commit was never applied. */
+function resultOf({ result }: Applied): CommandResult {
+  const [batch] = result;
+  return batch?.kind === "batch" ? (batch.results[0] ?? failure(leaderChanged())) : result;
+}
+
+function failure({ code, message }: TrivetError): CommandResult {
+  return [errorResult(code, message)];
+}
+
+function aborted(reason: string, advice = "Try again."): TrivetError {
+  return new TrivetError(
+    "transaction-aborted",
+    `The transaction was rolled back, because ${reason}. ${advice}`,
+  );
+}
+
+function leaderChanged(): TrivetError {
+  return aborted("the cluster's leader has changed");
+}
+
+function outOfOrder(): TrivetError {
+  return aborted("its requests arrived out of order");
+}
+
+function tooSlow(limitMs: number): TrivetError {
+  const when = {
+    [OPEN_MS_MAX]: "",
+    [CONTENDED_MS_MAX]: " while other writers were waiting",
+    [CONTENDED_AFTER_STALL_MS_MAX]: ` while other writers were waiting (the limit is ${CONTENDED_MS_MAX / 1000} s unless such a transaction has just exceeded that)`,
+  }[limitMs];
+  return aborted(
+    `it was open for longer than the limit of ${limitMs / 1000} s${when}`,
+    "Keep transactions short, and try again.",
+  );
+}

@@ -1,0 +1,54 @@
+import { nullable, struct, text, uint, union } from "../../platform/encoding/codec.ts";
+import { GUARD } from "../store/command.ts";
+import { RESULTS, STATEMENTS } from "../store/data/codecs.ts";
+import type { CommandResult, SessionGuard, SqlStatement } from "../store/data/types.ts";
+
+/** Names an interactive transaction at the leader, and how far its client has come. Whoever has a ticket can continue from any node. */
+export interface Ticket {
+  /** Chosen by the leader, and never used again. */
+  readonly id: string;
+  /** The number of responses that the client has received. */
+  readonly steps: number;
+}
+
+/**
+ * A request about an interactive transaction. Each is safe to send again, also to another leader.
+ *
+ * - `begin` waits for the write lock, and runs the first statements. `client` tells programs apart, so that they can take turns.
+ * - `run` runs more statements. As in `begin`, `key` is unique to the request, so the leader can tell that it was sent again.
+ * - `commit` has one result. The node that sends it again must give it the same `session` as before.
+ * - `rollback` has no result.
+ */
+export type TransactionRequest =
+  | {
+      readonly kind: "begin";
+      readonly key: string;
+      readonly client: string;
+      readonly statements: readonly SqlStatement[];
+    }
+  | {
+      readonly kind: "run";
+      readonly key: string;
+      readonly ticket: Ticket;
+      readonly statements: readonly SqlStatement[];
+    }
+  | { readonly kind: "commit"; readonly ticket: Ticket; readonly session: SessionGuard | null }
+  | { readonly kind: "rollback"; readonly ticket: Ticket };
+
+export interface TransactionResponse {
+  /** For the next request. */
+  readonly ticket: Ticket;
+  /** As in `Draft.run`. */
+  readonly results: CommandResult;
+}
+
+export const TICKET = struct<Ticket>({ id: text, steps: uint });
+
+export const TRANSACTION_REQUEST = union<TransactionRequest>({
+  begin: { key: text, client: text, statements: STATEMENTS },
+  run: { key: text, ticket: TICKET, statements: STATEMENTS },
+  commit: { ticket: TICKET, session: nullable(GUARD) },
+  rollback: { ticket: TICKET },
+});
+
+export const TRANSACTION_RESPONSE = struct<TransactionResponse>({ ticket: TICKET, results: RESULTS });

@@ -1,0 +1,59 @@
+import { execFile } from "node:child_process";
+import { once } from "node:events";
+import { cp, symlink } from "node:fs/promises";
+import { createServer, request } from "node:http";
+import type { AddressInfo } from "node:net";
+import { join } from "node:path";
+import { promisify } from "node:util";
+import { t } from "tap";
+import { operate } from "../../harness/key-cluster.ts";
+import { NPM_PACKAGES, pathOf } from "../../harness/programs.ts";
+import { projectPath } from "../../harness/project.ts";
+import { TestCluster } from "../../harness/test-cluster.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+
+/** Runs the programs in `drivers/`, which use stock drivers and fail on a wrong result. */
+
+const run = promisify(execFile);
+const cluster = await TestCluster.start(3);
+t.teardown(() => cluster.end());
+const leader = await cluster.untilLed();
+
+// Like a Service at its worst, this proxy sends each request to another box.
+let count = 0;
+const proxy = createServer((incoming, outgoing) => {
+  const { method, headers, url } = incoming;
+  const forwarded = request(`${cluster.agents[count++ % 3]?.url}${url}`, { method, headers }, (response) =>
+    response.pipe(outgoing.writeHead(response.statusCode ?? 500, response.headers)),
+  );
+  incoming.pipe(forwarded.on("error", () => outgoing.destroy()));
+});
+await once(proxy.listen(0, "127.0.0.1"), "listening");
+t.teardown(() => proxy.close());
+
+const env = {
+  ...process.env,
+  URL: `http://127.0.0.1:${(proxy.address() as AddressInfo).port}`,
+  WRITER: await operate(leader, "token", "create", "till", "--role", "writer"),
+  READER: await operate(leader, "token", "create", "report", "--role", "reader"),
+};
+await cluster.untilEqual();
+for (const agent of cluster.agents) {
+  await agent.stop();
+  agent.start("--http-tokens", "on");
+  await until(`${agent.name} serves again`, DEADLINE_MS, async () => {
+    const response = await agent
+      .post("/db/query", '["SELECT 1"]', { authorization: `Bearer ${env.READER}` })
+      .catch(() => null);
+    return response?.status === 200 || null;
+  });
+}
+const cwd = join(cluster.directory, "drivers");
+await cp(projectPath("test/cluster/sql/drivers"), cwd, { recursive: true });
+await symlink(pathOf(NPM_PACKAGES), join(cwd, "node_modules"));
+
+for (const name of ["drizzle", "libsql", "kysely", "knex", "prisma"])
+  await t.test(name, async (t) => {
+    const { stdout } = await run(process.execPath, [`${name}.mjs`], { cwd, env, timeout: 2 * DEADLINE_MS });
+    t.match(stdout, /passed\n$/);
+  });

@@ -1,0 +1,199 @@
+import { setTimeout as delay } from "node:timers/promises";
+import { t } from "tap";
+import type { AgentProcess } from "../../harness/agent-process.ts";
+import { HranaSession } from "../../harness/clients/hrana-session.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
+import { TestCluster } from "../../harness/test-cluster.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
+
+const cluster = await TestCluster.start(3);
+t.teardown(() => cluster.end());
+const [first] = cluster.agents as [AgentProcess];
+
+let requests = 0;
+/** Each request of the connection goes to another running agent. */
+function connect(): HranaSession {
+  return new HranaSession(() => {
+    const running = cluster.agents.filter(({ isRunning }) => isRunning);
+    return running[requests++ % running.length] ?? first;
+  });
+}
+const ask = (...statements: readonly string[]) => connect().run(...statements);
+const ABORTED = { code: "SQLITE_BUSY", trivetCode: "transaction-aborted" };
+
+await ask(
+  "CREATE TABLE sale (id INTEGER PRIMARY KEY, what UNIQUE, luck DEFAULT (random()), at DEFAULT (unixepoch('subsec')))",
+);
+
+await t.test("what the client has seen is what is committed, and nobody else sees it before", async (t) => {
+  const [till, leader] = [connect(), await cluster.untilLed()];
+  const all = "SELECT id, what, luck, at FROM sale";
+  await till.run("BEGIN");
+  for (const what of ["tea", "cake", "pie"]) {
+    await till.run("SELECT random()", `INSERT INTO sale (what) VALUES ('${what}' || hex(randomblob(4)))`);
+    // Each of these takes the leader's connection, so the next statement must replay the earlier ones.
+    t.strictSame(await leader.rows(all), []);
+    t.match(await first.query(all, "strong"), { status: 200 });
+    t.match(await first.post("/db/session", ""), { status: 200 });
+    await delay(20);
+  }
+  await t.rejects(till.run("INSERT INTO sale (id) VALUES (4), (1)"), { code: "SQLITE_CONSTRAINT" });
+  // A cancelled query replaces the store's thread.
+  await leader.post(
+    "/db/query?timeout=100ms",
+    '["WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"]',
+  );
+  const seen = await till.run(all);
+  t.equal(seen.length, 3, "a failed statement changes nothing, and the transaction goes on");
+  t.strictSame(await till.run("SELECT unixepoch('subsec')"), [[seen[2]?.[3]]], "the time stands still");
+  await till.run("COMMIT");
+  await cluster.untilEqual();
+  for (const agent of cluster.agents) t.strictSame(await new HranaSession(() => agent).run(all), seen);
+});
+
+await t.test("savepoints work as in SQLite, whatever their names", async (t) => {
+  const insert = (what: string): string => `INSERT INTO sale (what) VALUES ('${what}')`;
+  const till = connect();
+  await till.run(
+    "DELETE FROM sale",
+    "SAVEPOINT command",
+    insert("a"),
+    "SAVEPOINT dry_run",
+    insert("b"),
+    'SAVEPOINT "Dry_Run"',
+    insert("c"),
+  );
+  await till.run("RELEASE dry_run", "ROLLBACK TO dry_run", insert("d"));
+  await t.rejects(till.run("RELEASE statement"), /no such savepoint/);
+  await t.rejects(till.run("BEGIN"), /within a transaction/);
+  t.strictSame(await ask("SELECT count(*) FROM sale"), [["0"]]);
+  await till.run("RELEASE SAVEPOINT command");
+  t.strictSame(await ask("SELECT what FROM sale ORDER BY id"), [["a"], ["d"]]);
+  await t.rejects(till.run("COMMIT"), /no transaction is active/);
+});
+
+await t.test(
+  "a client that stalls is rolled back for a waiting writer, and cannot go on outside its transaction",
+  async (t) => {
+    const till = connect();
+    await till.run("BEGIN", "DELETE FROM sale");
+    t.match(await first.execute(["INSERT INTO sale (what) VALUES ('waited')"]), {
+      results: [{ rows_affected: 1 }],
+    });
+    await t.rejects(till.run("DELETE FROM sale"), { ...ABORTED, message: /limit of 4 s/ });
+    await t.rejects(till.run("DELETE FROM sale"), ABORTED);
+    await t.rejects(till.run("COMMIT"), ABORTED);
+    t.strictSame(await till.run("ROLLBACK", "SELECT count(*) FROM sale"), [["3"]]);
+  },
+);
+
+await t.test("a client that stalls again and again starves nobody", async (t) => {
+  const stallers = Array.from({ length: 6 }, connect);
+  let stalled = 0;
+  const stalling = Promise.all(
+    stallers.map((each) => each.run("BEGIN", "DELETE FROM sale").then(() => stalled++)),
+  );
+  await ask("BEGIN", "UPDATE sale SET luck = 1", "COMMIT", "UPDATE sale SET luck = 2");
+  t.ok(stalled < stallers.length, "the others take turns with it");
+  await stalling;
+  await ask("UPDATE sale SET luck = 3");
+  const errors = await Promise.all(
+    stallers.map((each) => each.run("COMMIT").catch((error: Error) => error.message)),
+  );
+  t.match(`${errors}`, /limit of 0.5 s/);
+});
+
+await t.test("a transaction's size is bounded, and the error names the limit", async (t) => {
+  const large = `INSERT INTO sale (luck) VALUES ('${"x".repeat(800_000)}')`;
+  await t.rejects(ask("BEGIN", large, large, large), {
+    code: "SQLITE_TOOBIG",
+    message: /limit of 2097152 bytes/,
+  });
+  const many = "UPDATE sale SET luck = 0;".repeat(3_000);
+  await t.rejects(ask("BEGIN", many, many), { code: "SQLITE_TOOBIG", message: /limit of 4096 statements/ });
+  const endless =
+    "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i FROM n) UPDATE sale SET luck = (SELECT count(*) FROM n)";
+  await t.rejects(ask("BEGIN", endless), { trivetCode: "too-expensive", message: /timed out after 5000 ms/ });
+  t.strictSame(await ask("SELECT count(*), max(luck) FROM sale"), [["3", "3"]]);
+});
+
+await t.test("a request with an old baton ends the transaction", async (t) => {
+  const till = connect();
+  await till.run("BEGIN", "SELECT 1");
+  const { baton } = till;
+  await till.run("DELETE FROM sale");
+  till.baton = baton;
+  await t.rejects(till.run("SELECT 2"), { ...ABORTED, message: /out of order/ });
+  till.baton = "nonsense";
+  await t.rejects(till.run("SELECT 1"), /Invalid baton/);
+});
+
+await t.test("a string may hold a migration, which is atomic, and a captured table follows it", async (t) => {
+  await ask(
+    "CREATE TABLE line (sale REFERENCES sale ON DELETE CASCADE); INSERT INTO line SELECT id FROM sale",
+  );
+  t.match(await first.post("/stream/capture", '{"table": "sale"}'), { status: 200 });
+  t.match(await first.execute(["SELECT 1", "CREATE TABLE half (a); CREATE TABLE line (a);"]), {
+    results: [{ code: "undone" }, { error: /already exists/ }],
+  });
+  t.match(await first.execute(["CREATE TABLE half (a); INSERT INTO half VALUES (1), (2); -- done"]), {
+    results: [{ rows_affected: 2 }],
+  });
+  t.match(await first.query("SELECT 1; SELECT count(*) FROM half", "linearizable"), {
+    results: [{ values: [[2]] }],
+  });
+
+  const rebuild = (rows: string) => [
+    ...["PRAGMA foreign_keys = OFF", "BEGIN", "CREATE TABLE next (id INTEGER PRIMARY KEY, what, cents)"],
+    ...[
+      `INSERT INTO next SELECT id, what, 250 FROM sale WHERE ${rows}`,
+      "DROP TABLE sale",
+      "ALTER TABLE next RENAME TO sale",
+    ],
+  ];
+  await t.rejects(ask(...rebuild("id > 1"), "COMMIT"), {
+    code: "SQLITE_CONSTRAINT",
+    message: /missing row in sale/,
+  });
+  const tool = connect();
+  for (const sql of rebuild("true")) await Promise.all([tool.run(sql), ask("SELECT count(*) FROM sale")]);
+  t.strictSame(await tool.run("PRAGMA foreign_key_check"), []);
+  t.strictSame(await tool.run("COMMIT", "PRAGMA foreign_keys"), [["0"]]);
+  t.strictSame(await ask("PRAGMA foreign_keys"), [["1"]]);
+  t.strictSame(await ask("INSERT INTO sale VALUES (9, 'after', 420)", "SELECT count(*) FROM line"), [["3"]]);
+  const { body } = await fetch(`${first.url}/stream?from=0`, { signal: AbortSignal.timeout(DEADLINE_MS) });
+  let stream = "";
+  for await (const piece of body ?? []) {
+    stream += Buffer.from(piece);
+    if (stream.includes("after")) break;
+  }
+  t.match(stream, /reset.*cents.*"after".*420/s);
+});
+
+await t.test(
+  "trivet sql runs a script's savepoints, and the queries of a transaction that it rolls back",
+  async (t) => {
+    const sql = (input: string) => runTrivet(["sql", "--api", first.url, "--mode", "csv"], { input });
+    t.match(await sql("BEGIN; DELETE FROM half; SELECT count(*) AS n FROM half; ROLLBACK;"), {
+      code: 0,
+      stdout: "n\n0\n",
+    });
+    const script =
+      "BEGIN; INSERT INTO half VALUES (3); SAVEPOINT a; DELETE FROM half; ROLLBACK TO a; COMMIT; SELECT sum(a) AS n FROM half;";
+    t.match(await sql(script), { code: 0, stdout: "n\n6\n" });
+  },
+);
+
+await t.test(
+  "when the leader dies, an open transaction fails with an error that can be retried",
+  async (t) => {
+    const [till, leader] = [connect(), await cluster.untilLed()];
+    await till.run("BEGIN", "DELETE FROM half");
+    await leader.kill();
+    await t.rejects(till.run("COMMIT"), { ...ABORTED, message: /leader has changed/ });
+    t.strictSame(
+      await till.run("BEGIN", "DELETE FROM half WHERE a = 1", "COMMIT", "SELECT sum(a) FROM half"),
+      [["5"]],
+    );
+  },
+);

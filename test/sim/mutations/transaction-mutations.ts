@@ -1,0 +1,57 @@
+import type { Mutation } from "./mutation.ts";
+
+const file = "core/replica/member/transactions.ts";
+
+export const TRANSACTION_MUTATIONS: readonly Mutation[] = [
+  {
+    name: "a plain write does not wait for the open transaction",
+    file: "core/replica/member/proposer.ts",
+    find: "if (!needsWriteLock(request.proposal))",
+    replace: "if (true)",
+    seeds: 60,
+  },
+  {
+    name: "begin a transaction before the log is applied",
+    file: "core/replica/member/proposer.ts",
+    find: "await this.settled(term); return this.#stamp();",
+    replace: "return this.#stamp();",
+    seeds: 60,
+  },
+  {
+    name: "begin a transaction without confirming the leadership",
+    file,
+    find: "await deadline.race(reads.confirmLeadership(), notLeader);",
+    replace: "void reads;",
+    seeds: 600,
+  },
+  {
+    name: "a transaction outlives its term",
+    file,
+    find: "!this.#options.proposer.leads(owner.term)",
+    replace: "false",
+    also: [{ file, find: "propose(batch, deadline, { term })", replace: "propose(batch, deadline)" }],
+    seeds: 600,
+  },
+  {
+    name: "run a statement again whose response was lost",
+    file,
+    find: "request.key === owner.key",
+    replace: "false",
+    also: [{ file, find: "ticket.steps !== owner.steps - 1", replace: "false" }],
+    seeds: 600,
+  },
+  {
+    name: "report a commit of an earlier leader as aborted",
+    file,
+    find: "if (session === null)",
+    replace: "if (true)",
+    seeds: 600,
+  },
+  {
+    name: "acknowledge a commit that was never applied",
+    file,
+    find: "batch.results[0] ?? failure(leaderChanged())",
+    replace: "batch.results[0] ?? []",
+    seeds: 120,
+  },
+];
