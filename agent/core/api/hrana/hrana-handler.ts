@@ -11,6 +11,7 @@ import { HranaStream } from "./hrana-stream.ts";
 
 /** The rows of a batch's results are nested this deep in the response. Encoding can pause after each row. */
 const ROWS_DEPTH = 8;
+const SMALL_BYTES_MAX = 16 * 1024;
 
 /** Serves `POST /v2/pipeline`: Hrana over HTTP, the protocol of libSQL's drivers. */
 export class HranaHandler {
@@ -46,7 +47,8 @@ export class HranaHandler {
         { baton: stream.baton, base_url: null, results },
         { indent: 0, depth: ROWS_DEPTH, clock },
       );
-      return jsonText(text);
+      // Most responses are a single piece, which is cheaper to send as such.
+      return jsonText(text.bytes < SMALL_BYTES_MAX ? (text.take() ?? "") : text);
     });
   }
 
