@@ -32,8 +32,8 @@ import { SimNode } from "./model/sim-node.ts";
 import { peersSeenFrom } from "./model/sim-presence.ts";
 import { SimRandom } from "./model/sim-random.ts";
 import { StreamClients } from "./model/stream-clients.ts";
-import { TransactionClients } from "./model/transaction-clients.ts";
 import { NOBODY, World } from "./model/world.ts";
+import { runTransactions } from "./transaction-run.ts";
 import { runTurns } from "./turn-run.ts";
 
 export interface SeedResult {
@@ -57,7 +57,7 @@ const FAULT_PHASE_MS_MIN = 8_000;
 const FAULT_PHASE_MS_MAX = 60_000;
 
 /**
- * Runs one seed: the scenarios of founding, availability, illness, damage, the fence and updates, and then a cluster with a fault phase and a
+ * Runs one seed: the scenarios of founding, availability, illness, damage, transactions, the fence and updates, and then a cluster with a fault phase and a
  * recovery phase. The result depends only on the seed and on the code under test.
  */
 export async function runSeed(seed: number, log: RunLog | null): Promise<SeedResult> {
@@ -67,6 +67,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     // This scenario takes as long as the rest of a seed together.
     (seed % 3 === 0 ? await runIllness(seed, log) : null) ??
     (seed % 3 === 1 ? await runDamage(seed, log) : null) ??
+    (seed % 3 === 2 ? await runTransactions(seed, log) : null) ??
     (await runFence(seed, log)) ??
     (await runTurns(seed, log));
   const random = new SimRandom(seed);
@@ -184,8 +185,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   );
   const kvClients = new KvClients(env, nodes, tally);
   // The other runs keep their quiet periods, in which the cluster rests.
-  const transactions = seed % 3 === 0 ? new TransactionClients(env, nodes, tally) : null;
-  const busyClients = transactions === null ? [] : [new StreamClients(env, nodes, tally), transactions];
+  const streamClients = seed % 3 === 0 ? [new StreamClients(env, nodes, tally)] : [];
   const chaos = new Chaos({
     world,
     random: random.fork(),
@@ -205,7 +205,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     nodes,
     clients: [...clients, ...objectClients],
     watchers,
-    followers: [kvClients, ...busyClients],
+    followers: [kvClients, ...streamClients],
     clientOptions,
     objects,
     replicas,
@@ -218,7 +218,8 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     log: (text) => write("world ", text),
   });
   for (const node of nodes) node.start();
-  for (const client of [...clients, ...objectClients, ...watchers, kvClients, ...busyClients]) client.start();
+  for (const client of [...clients, ...objectClients, ...watchers, kvClients, ...streamClients])
+    client.start();
   chaos.start();
   new SpaceChaos({
     world,
@@ -262,11 +263,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   const error =
     end.kind === "violation"
       ? end.error
-      : (earlyError ??
-        historyFault([history, objectHistory]) ??
-        kvClients.historyFault() ??
-        transactions?.historyFault() ??
-        null);
+      : (earlyError ?? historyFault([history, objectHistory]) ?? kvClients.historyFault());
   return {
     seed,
     violation: error === null ? null : describe(error),

@@ -30,7 +30,6 @@ const MINIMA: Readonly<Record<RequestKind, Minimum>> = {
   "kv range": { share: 0.3, perSeed: 2 },
   "kv write": { share: 0.25, perSeed: 5 },
   "page of kv changes": { share: 0.5, perSeed: 12 },
-  commit: { share: 0.35, perSeed: 2 },
   publish: { share: 0.3, perSeed: 3 },
   "page of the stream": { share: 0.5, perSeed: 8 },
   "change of members": { share: 0.2, perSeed: 1.5 },

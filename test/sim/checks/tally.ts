@@ -14,7 +14,6 @@ export const REQUEST_KINDS = [
   "kv range",
   "kv write",
   "page of kv changes",
-  "commit",
   "publish",
   "page of the stream",
   "change of members",

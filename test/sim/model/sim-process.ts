@@ -95,10 +95,6 @@ export class SimProcess {
     return this.#member?.replica ?? null;
   }
 
-  get clock(): Clock {
-    return this.#clock;
-  }
-
   get #services(): DataServices | null {
     return this.#member && createServices(this.#member.datastore, this.#clock);
   }

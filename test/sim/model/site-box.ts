@@ -2,7 +2,8 @@ import type { Bus } from "../../../agent/core/bus/bus.ts";
 import type { Peer } from "../../../agent/core/bus/mesh/peer-table.ts";
 import type { PresenceBody } from "../../../agent/core/bus/presence.ts";
 import type { ObjectsService } from "../../../agent/core/datastore/objects-service.ts";
-import { clusterObjects } from "../../../agent/core/datastore/services/services.ts";
+import { clusterObjects, clusterSql } from "../../../agent/core/datastore/services/services.ts";
+import type { SqlService } from "../../../agent/core/datastore/sql-service.ts";
 import { DurableLog } from "../../../agent/core/log/durable-log.ts";
 import type { DataDirectory } from "../../../agent/core/membership/data/data-directory.ts";
 import { logLost } from "../../../agent/core/membership/data/data-directory-errors.ts";
@@ -28,6 +29,7 @@ import { OBJECT_KIND } from "./object-kind.ts";
 import { SimClock } from "./sim-clock.ts";
 import { SimDiskSpace } from "./sim-disk-space.ts";
 import type { SimNetwork } from "./sim-network.ts";
+import { ProcessDied } from "./sim-process.ts";
 import type { SimRandom } from "./sim-random.ts";
 import { SimTransport } from "./sim-transport.ts";
 import { SiteDirectory, SiteDisk } from "./site-directory.ts";
@@ -252,6 +254,7 @@ class SiteProcess implements MemberStorage {
   readonly #membership: Membership;
   readonly #objects: ObjectsService;
   readonly #heard = new Map<string, Peer>();
+  readonly #callers = new Set<(error: Error) => void>();
   #isAlive = true;
   #opened: { readonly log: DurableLog; readonly store: ModelStore } | null = null;
 
@@ -336,6 +339,16 @@ class SiteProcess implements MemberStorage {
     return (await this.#objects.get(SALE, { level: "linearizable", timeoutMs })).object?.body;
   }
 
+  /** Settles like `use`, or rejects with `ProcessDied` if this process ends first. */
+  withSql<T>(use: (sql: SqlService, clock: Clock) => Promise<T>): Promise<T> {
+    return new Promise<T>((resolve, reject) => {
+      this.#callers.add(reject);
+      use(clusterSql(this.#membership.datastore, this.#clock), this.#clock)
+        .finally(() => this.#callers.delete(reject))
+        .then(resolve, reject);
+    });
+  }
+
   run(): void {
     this.#hear();
     this.#membership.start().catch((error: unknown) => this.#box.failed(this, error));
@@ -343,6 +356,7 @@ class SiteProcess implements MemberStorage {
 
   died(): void {
     this.#isAlive = false;
+    for (const reject of this.#callers) reject(new ProcessDied());
   }
 
   async open({ onFailed = () => undefined }: StoreOwner): Promise<Storage> {
