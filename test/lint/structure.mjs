@@ -96,6 +96,7 @@ const FOLDERS = {
       ...["core/store/data/types.ts", "core/store/data/objects.ts"],
       ...["core/store/sql/parse-statements.ts", "core/store/sql/encode-results.ts"],
       "core/store/data/limits.ts",
+      "core/store/data/statement-error.ts",
       "core/store/sql/sql-shape.ts",
       ...["core/security/access-tokens.ts", "core/security/keys/operator-token.ts"],
       ...[

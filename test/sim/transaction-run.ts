@@ -171,7 +171,13 @@ class TransactionRun {
     const [result] = await process.withSql(async (sql, clock) => {
       const connection = new SqlConnection(
         {
-          ...{ sql, parseQueue: new ParseQueue(clock), client: "", admitWrite: () => undefined },
+          ...{
+            sql,
+            parseQueue: new ParseQueue(clock),
+            client: "",
+            isReader: false,
+            admitWrite: () => undefined,
+          },
           ...{ queryTimeoutMs: timeoutMs, writeTimeoutMs: TIMEOUT_MS, longTimeoutMs: timeoutMs },
           createKey: () => `${++this.#count}`,
         },

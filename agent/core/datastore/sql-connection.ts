@@ -1,8 +1,8 @@
-import { bool, list, nullable, struct, text } from "../../platform/encoding/codec.ts";
+import { bool, list, nullable, oneOf, struct, text } from "../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { ParseQueue } from "../replica/parse-queue.ts";
 import { TICKET, type Ticket } from "../replica/transaction-request.ts";
-import { QUERY_RESULT_LIMITS } from "../store/data/limits.ts";
+import { QUERY_RESULT_LIMITS, STATEMENTS_MAX } from "../store/data/limits.ts";
 import { rowBytes } from "../store/data/result-budget.ts";
 import { errorResult } from "../store/data/statement-error.ts";
 import {
@@ -12,7 +12,13 @@ import {
   type StatementResult,
 } from "../store/data/types.ts";
 import { formatStatements } from "../store/sql/parse-statements.ts";
-import { parseScopedPragma, readPragmaQuery, singleRow } from "../store/sql/pragma-check.ts";
+import {
+  isOnByDefault,
+  parseScopedPragma,
+  readPragmaQuery,
+  SCOPED_PRAGMAS,
+  singleRow,
+} from "../store/sql/pragma-check.ts";
 import { joinResults, splitString } from "../store/sql/split-strings.ts";
 import { checkStatement, type SqlCheck } from "../store/sql/sql-check.ts";
 import {
@@ -24,9 +30,9 @@ import {
 } from "../store/sql/transaction-sql.ts";
 import type { SqlService } from "./sql-service.ts";
 
-/** Everything that a connection remembers between requests. It is small and holds no rights, so the client can keep it. */
+/** Everything that a connection remembers between requests. The client keeps it, and may forge it. So it holds no SQL and no rights. */
 export interface ConnectionState {
-  /** The scoped PRAGMAs that do not have their default value, as SQL. */
+  /** The scoped PRAGMAs that do not have their default value. */
   readonly pragmas: readonly string[];
   readonly transaction: TransactionState | null;
 }
@@ -48,7 +54,7 @@ interface TransactionState {
 export const NEW_CONNECTION: ConnectionState = { pragmas: [], transaction: null };
 
 export const CONNECTION_STATE = struct<ConnectionState>({
-  pragmas: list(text),
+  pragmas: list(oneOf(SCOPED_PRAGMAS)),
   transaction: nullable(
     struct<TransactionState>({
       ticket: nullable(TICKET),
@@ -67,6 +73,8 @@ interface SqlConnectionOptions {
   readonly parseQueue: ParseQueue;
   /** See `TransactionRequest`. */
   readonly client: string;
+  /** True if the client is known to have no right to write. */
+  readonly isReader: boolean;
   readonly createKey: () => string;
   /** Throws unless the client may write. */
   readonly admitWrite: () => void;
@@ -85,6 +93,8 @@ interface Piece {
   readonly string: number;
 }
 
+/** A batch may have a few statements around those of its transaction. */
+export const RUN_STATEMENTS_MAX = STATEMENTS_MAX + 8;
 const SAVEPOINTS_MAX = 100;
 /** A rollback only hurries things up, because the leader also ends a transaction that it hears nothing of. */
 const ROLLBACK_TIMEOUT_MS = 2_000;
@@ -102,7 +112,7 @@ export class SqlConnection {
 
   constructor(options: SqlConnectionOptions, { pragmas, transaction }: ConnectionState = NEW_CONNECTION) {
     this.#options = options;
-    this.#pragmas = pragmas;
+    this.#pragmas = [...new Set(pragmas)];
     this.#transaction = transaction && { ...transaction };
   }
 
@@ -117,6 +127,7 @@ export class SqlConnection {
   async run(strings: readonly SqlStatement[]): Promise<CommandResult> {
     await this.#options.parseQueue.wait(strings);
     const split = strings.map(splitString);
+    if (split.flat().length > RUN_STATEMENTS_MAX) return asResults(tooManyStatements());
     const pieces = split.flatMap((statements, string) =>
       statements.map((statement) => ({
         statement,
@@ -168,21 +179,15 @@ export class SqlConnection {
     if (isEmpty(piece)) return NOTHING_CHANGED;
     if (!piece.check.ok) return null;
     if (this.#holdPragma(sql)) return NOTHING_CHANGED;
-    const found = this.#pragmas.map(parseScopedPragma).find((held) => held?.name === readPragmaQuery(sql));
-    return found ? singleRow({ [found.name]: Number(found.isOn) }) : null;
+    const asked = this.#pragmas.find((name) => name === readPragmaQuery(sql));
+    return asked === undefined ? null : singleRow({ [asked]: Number(!isOnByDefault(asked)) });
   }
 
   /** Runs statements outside a transaction, atomically. */
   async #runAlone(group: readonly Piece[]): Promise<CommandResult> {
-    const { sql, admitWrite, queryTimeoutMs } = this.#options;
+    const { sql, admitWrite } = this.#options;
     const lastWrite = group.findLastIndex(({ check }) => isWrite(check));
-    if (lastWrite < 0) {
-      const json = formatStatements(group.slice(0, 1).map(({ statement }) => statement));
-      return (await sql.query(
-        { json, format: null },
-        { level: "linearizable", timeoutMs: queryTimeoutMs },
-      )) as CommandResult;
-    }
+    if (lastWrite < 0) return this.#query(group.slice(0, 1));
     admitWrite();
     const writes = group.slice(0, lastWrite + 1);
     const statements = [...this.#heldPragmas, ...writes.map(({ statement }) => statement)];
@@ -194,6 +199,19 @@ export class SqlConnection {
     for (const { statement } of writes) this.#holdPragma(statement.sql);
     this.#endDeferral();
     return own;
+  }
+
+  async #query(pieces: readonly Piece[]): Promise<CommandResult> {
+    const { sql, queryTimeoutMs: timeoutMs } = this.#options;
+    const json = formatStatements(pieces.map(({ statement }) => statement));
+    try {
+      return (await sql.query({ json, format: null }, { level: "linearizable", timeoutMs })) as CommandResult;
+    } catch (cause) {
+      // The code `timeout` would say that something may have been written.
+      throw isTrivetError(cause, "timeout")
+        ? new TrivetError("query-timeout", cause.message, { cause })
+        : cause;
+    }
   }
 
   async #runWithin(transaction: TransactionState, group: readonly Piece[]): Promise<CommandResult> {
@@ -214,7 +232,7 @@ export class SqlConnection {
 
   /** Runs statements at the leader. */
   async #step(transaction: TransactionState, given: readonly SqlStatement[]): Promise<CommandResult> {
-    const { sql, client, createKey } = this.#options;
+    const { sql, client, isReader, createKey } = this.#options;
     const { ticket, failure } = transaction;
     if (failure !== null) throw new TrivetError("transaction-aborted", failure);
     const prefix = ticket === null ? this.#heldPragmas : [];
@@ -222,7 +240,13 @@ export class SqlConnection {
     try {
       const response = await sql.transact(
         ticket === null
-          ? { kind: "begin", key: createKey(), client, statements }
+          ? {
+              kind: "begin",
+              key: createKey(),
+              client,
+              isReadOnly: isReader || transaction.isReadOnly,
+              statements,
+            }
           : { kind: "run", key: createKey(), ticket, statements },
         { timeoutMs: this.#timeoutMs(ticket === null || transaction.isMigration) },
       );
@@ -277,6 +301,7 @@ export class SqlConnection {
       this.close();
       return failure === null ? NOTHING_CHANGED : errorResult("transaction-aborted", failure);
     }
+    this.#options.admitWrite();
     this.#transaction = null;
     const request = { kind: "commit", ticket, session: null } as const;
     const { results } = await this.#options.sql.transact(request, {
@@ -307,15 +332,18 @@ export class SqlConnection {
   }
 
   get #heldPragmas(): readonly SqlStatement[] {
-    return this.#pragmas.map((sql) => ({ sql, parameters: [] }));
+    return this.#pragmas.map((name) => ({
+      sql: `PRAGMA ${name} = ${Number(!isOnByDefault(name))}`,
+      parameters: [],
+    }));
   }
 
   /** If `sql` sets a scoped PRAGMA, remembers that and returns true. */
   #holdPragma(sql: string): boolean {
     const set = parseScopedPragma(sql);
     if (set === null) return false;
-    const others = this.#pragmas.filter((each) => parseScopedPragma(each)?.name !== set.name);
-    this.#pragmas = set.isDefault ? others : [...others, `PRAGMA ${set.name} = ${Number(set.isOn)}`];
+    const others = this.#pragmas.filter((name) => name !== set.name);
+    this.#pragmas = set.isDefault ? others : [...others, set.name];
     return true;
   }
 
@@ -345,6 +373,13 @@ function changesSchema({ check }: Piece): boolean {
 function asResults(error: unknown): CommandResult {
   if (!isTrivetError(error)) throw error;
   return [errorResult(error.code, error.message)];
+}
+
+function tooManyStatements(): TrivetError {
+  return new TrivetError(
+    "too-large",
+    `The request exceeds the limit of ${STATEMENTS_MAX} statements. Send several requests.`,
+  );
 }
 
 function tooManyResults(): TrivetError {

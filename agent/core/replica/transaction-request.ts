@@ -1,12 +1,14 @@
-import { nullable, struct, text, uint, union } from "../../platform/encoding/codec.ts";
+import { bool, nullable, struct, text, uint, union } from "../../platform/encoding/codec.ts";
 import { GUARD } from "../store/command.ts";
 import { RESULTS, STATEMENTS } from "../store/data/codecs.ts";
 import type { CommandResult, SessionGuard, SqlStatement } from "../store/data/types.ts";
 
 /** Names an interactive transaction at the leader, and how far its client has come. Whoever has a ticket can continue from any node. */
 export interface Ticket {
-  /** Chosen by the leader, and never used again. */
+  /** The transaction's random seed, in hexadecimal. So it is unique, cannot be guessed, and appears in the entry that commits it. */
   readonly id: string;
+  /** That entry comes after this index of the log. */
+  readonly index: number;
   /** The number of responses that the client has received. */
   readonly steps: number;
 }
@@ -24,6 +26,7 @@ export type TransactionRequest =
       readonly kind: "begin";
       readonly key: string;
       readonly client: string;
+      readonly isReadOnly: boolean;
       readonly statements: readonly SqlStatement[];
     }
   | {
@@ -42,10 +45,10 @@ export interface TransactionResponse {
   readonly results: CommandResult;
 }
 
-export const TICKET = struct<Ticket>({ id: text, steps: uint });
+export const TICKET = struct<Ticket>({ id: text, index: uint, steps: uint });
 
 export const TRANSACTION_REQUEST = union<TransactionRequest>({
-  begin: { key: text, client: text, statements: STATEMENTS },
+  begin: { key: text, client: text, isReadOnly: bool, statements: STATEMENTS },
   run: { key: text, ticket: TICKET, statements: STATEMENTS },
   commit: { ticket: TICKET, session: nullable(GUARD) },
   rollback: { ticket: TICKET },

@@ -5,7 +5,9 @@ import { createServer, request } from "node:http";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import { encode } from "cbor-x";
 import { t } from "tap";
+import { HranaSession } from "../../harness/clients/hrana-session.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { NPM_PACKAGES, pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
@@ -57,3 +59,18 @@ for (const name of ["drizzle", "libsql", "kysely", "knex", "prisma"])
     const { stdout } = await run(process.execPath, [`${name}.mjs`], { cwd, env, timeout: 2 * DEADLINE_MS });
     t.match(stdout, /passed\n$/);
   });
+
+await t.test("a baton gives a reader no rights", async (t) => {
+  const as = (token: string) =>
+    new HranaSession(() => ({
+      post: (path, body) => leader.post(path, body, { authorization: `Bearer ${token}` }),
+    }));
+  const [writer, reader] = [as(env.WRITER), as(env.READER)];
+  await writer.run("BEGIN", "DELETE FROM l_line");
+  reader.baton = writer.baton;
+  await t.rejects(reader.run("COMMIT"), { code: "SQLITE_AUTH" });
+  await writer.run("ROLLBACK");
+  // This baton has SQL in the place of a PRAGMA's name.
+  reader.baton = Buffer.from(encode([[["DELETE FROM l_line"], null], []])).toString("base64url");
+  await t.rejects(reader.run("BEGIN", "SELECT 1", "COMMIT"), /Invalid baton/);
+});

@@ -4,11 +4,11 @@ import type { AgentProcess } from "../../harness/agent-process.ts";
 import { HranaSession } from "../../harness/clients/hrana-session.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
-import { DEADLINE_MS } from "../../harness/until.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const cluster = await TestCluster.start(3);
 t.teardown(() => cluster.end());
-const [first] = cluster.agents as [AgentProcess];
+const [first, second, third] = cluster.agents as [AgentProcess, AgentProcess, AgentProcess];
 
 let requests = 0;
 /** Each request of the connection goes to another running agent. */
@@ -87,20 +87,57 @@ await t.test(
   },
 );
 
-await t.test("a client that stalls again and again starves nobody", async (t) => {
-  const stallers = Array.from({ length: 6 }, connect);
+await t.test("a client that stalls again and again starves nobody, whatever its statements", async (t) => {
+  const stallers = Array.from({ length: 10 }, () => new HranaSession(() => second));
   let stalled = 0;
-  const stalling = Promise.all(
-    stallers.map((each) => each.run("BEGIN", "DELETE FROM sale").then(() => stalled++)),
+  const stall = (each: HranaSession, nth: number) =>
+    each.run("BEGIN", `SELECT 1 AS c${nth}`, "DELETE FROM sale").then(() => stalled++);
+  const stalling = Promise.all(stallers.map(stall));
+  await until("the first one has the lock", DEADLINE_MS, async () => stalled > 0 || null);
+  await new HranaSession(() => third).run(
+    "BEGIN",
+    "UPDATE sale SET luck = 1",
+    "COMMIT",
+    "UPDATE sale SET luck = 2",
   );
-  await ask("BEGIN", "UPDATE sale SET luck = 1", "COMMIT", "UPDATE sale SET luck = 2");
-  t.ok(stalled < stallers.length, "the others take turns with it");
+  t.ok(stalled < stallers.length / 2, "the others take turns with it");
   await stalling;
   await ask("UPDATE sale SET luck = 3");
   const errors = await Promise.all(
     stallers.map((each) => each.run("COMMIT").catch((error: Error) => error.message)),
   );
   t.match(`${errors}`, /limit of 0.5 s/);
+});
+
+await t.test("400 transactions that begin at once all succeed", async (t) => {
+  await ask("CREATE TABLE counter (n); INSERT INTO counter VALUES (0)");
+  const requests = [{ type: "sequence", sql: "BEGIN; UPDATE counter SET n = n + 1; COMMIT" }];
+  await Promise.all(
+    Array.from({ length: 400 }, () => first.post("/v2/pipeline", JSON.stringify({ requests }))),
+  );
+  t.strictSame(await ask("SELECT n FROM counter"), [["400"]]);
+});
+
+await t.test("a short request cannot ask for a gigabyte of SQL", async (t) => {
+  const steps = Array.from({ length: 4_000 }, (_, nth) => ({
+    stmt: { sql_id: 1 },
+    condition: nth === 0 ? null : { type: "ok", step: nth - 1 },
+  }));
+  const requests = [
+    { type: "store_sql", sql_id: 1, sql: `SELECT 1 /*${"x".repeat(250_000)}*/` },
+    { type: "batch", batch: { steps } },
+  ];
+  t.match(
+    JSON.stringify(await first.post("/v2/pipeline", JSON.stringify({ requests }))),
+    /exceeds the limit of 4194304 characters/,
+  );
+});
+
+await t.test("a schema change does not let its transaction's queries run for a minute", async (t) => {
+  const endless = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n";
+  await t.rejects(ask("BEGIN", "CREATE TABLE IF NOT EXISTS sale (a)", endless), {
+    message: /timed out after \d{4} ms/,
+  });
 });
 
 await t.test("a transaction's size is bounded, and the error names the limit", async (t) => {
@@ -188,8 +225,19 @@ await t.test(
   "when the leader dies, an open transaction fails with an error that can be retried",
   async (t) => {
     const [till, leader] = [connect(), await cluster.untilLed()];
+    const done = connect();
+    await done.run("BEGIN", "UPDATE half SET a = a");
+    const { baton } = done;
+    await done.run("COMMIT");
     await till.run("BEGIN", "DELETE FROM half");
     await leader.kill();
+    done.baton = baton;
+    await t.rejects(
+      done.run("COMMIT"),
+      { code: "OUTCOME_UNKNOWN" },
+      "a COMMIT that is sent twice is not reported as rolled back",
+    );
+
     await t.rejects(till.run("COMMIT"), { ...ABORTED, message: /leader has changed/ });
     t.strictSame(
       await till.run("BEGIN", "DELETE FROM half WHERE a = 1", "COMMIT", "SELECT sum(a) FROM half"),

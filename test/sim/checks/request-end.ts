@@ -42,7 +42,7 @@ export function endOfWrite(error: unknown): RequestEnd {
 
 /** Classifies the error of a statement on a `SqlConnection`, which may be a read or a write. */
 export function endOfTransaction(error: unknown): RequestEnd {
-  const refusals = [...READ_REFUSALS, ...WRITE_REFUSALS, "transaction-aborted"];
+  const refusals = [...READ_REFUSALS, ...WRITE_REFUSALS, "transaction-aborted", "query-timeout"];
   return endAmong(
     error,
     refusals.filter((code) => !DOUBTS.includes(code)),

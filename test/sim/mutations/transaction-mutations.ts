@@ -42,14 +42,14 @@ export const TRANSACTION_MUTATIONS: readonly Mutation[] = [
   {
     name: "report a commit of an earlier leader as aborted",
     file,
-    find: "if (session === null)",
-    replace: "if (true)",
+    find: "return results ?? failure(mayBeInLog(this.#options.log, ticket) ? sentBefore() : leaderChanged());",
+    replace: "return failure(leaderChanged());",
     seeds: 200,
   },
   {
     name: "acknowledge a commit that was never applied",
     file,
-    find: "batch.results[0] ?? failure(leaderChanged())",
+    find: "batch.results[0] ?? null",
     replace: "batch.results[0] ?? []",
     seeds: 200,
   },

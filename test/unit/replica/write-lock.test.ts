@@ -7,15 +7,15 @@ import { ManualClock } from "../../harness/manual-clock.ts";
 function setUp() {
   const clock = new ManualClock();
   const [lock, order] = [new WriteLock(clock), [] as string[]];
-  const acquire = (flow: string, ms = 1_000) =>
-    lock.acquire(flow, new Deadline(clock, ms), () => undefined).then(() => order.push(flow));
+  const acquire = (client: string, ms = 1_000) =>
+    lock.acquire(client, new Deadline(clock, ms), () => undefined).then(() => order.push(client));
   const write = () => lock.share(new Deadline(clock, 1_000), async () => order.push("write"));
   return { clock, lock, order, acquire, write };
 }
 
-t.test("flows take turns, and the waiting plain writes go between any two transactions", async (t) => {
+t.test("clients take turns, and the waiting plain writes go between any two transactions", async (t) => {
   const { lock, order, acquire, write } = setUp();
-  for (const flow of ["first", "a", "a", "a", "b"]) void acquire(flow);
+  for (const client of ["first", "a", "a", "a", "b"]) void acquire(client);
   for (let round = 0; round < 4; round++) {
     await turn();
     if (round < 2) void Promise.all([write(), write()]);

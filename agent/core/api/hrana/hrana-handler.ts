@@ -17,6 +17,8 @@ const SMALL_BYTES_MAX = 16 * 1024;
 export class HranaHandler {
   readonly #api: RouteContext;
   readonly #parseQueue: ParseQueue;
+  /** Stands for the address of this box's own programs, since 127.0.0.1 is the same on every box. */
+  readonly #localAddress = randomUUID();
 
   constructor(api: RouteContext) {
     this.#api = api;
@@ -52,13 +54,20 @@ export class HranaHandler {
     });
   }
 
-  #optionsFor({ incoming, parameters, admit }: ApiRequest): ConstructorParameters<typeof SqlConnection>[0] {
+  #optionsFor({
+    incoming,
+    listener,
+    parameters,
+    admit,
+  }: ApiRequest): ConstructorParameters<typeof SqlConnection>[0] {
     const { sql, limits } = this.#api;
+    const { who, role } = admit("reader");
     let mayWrite = false;
     return {
       sql,
       parseQueue: this.#parseQueue,
-      client: `${admit("reader").who} ${incoming.socket.remoteAddress}`,
+      client: `${who} ${listener === "network" ? incoming.socket.remoteAddress : this.#localAddress}`,
+      isReader: role === "reader",
       createKey: randomUUID,
       admitWrite() {
         if (!mayWrite) admit("writer");

@@ -1,5 +1,6 @@
 import * as v from "valibot";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import { RUN_STATEMENTS_MAX } from "../../datastore/sql-connection.ts";
 import { STATEMENTS_MAX } from "../../store/data/limits.ts";
 import type { SqlParameter } from "../../store/data/types.ts";
 
@@ -52,8 +53,6 @@ const CONDITION: v.GenericSchema<Condition> = v.variant("type", [
 ]);
 
 const STEP = v.object({ condition: v.nullish(CONDITION), stmt: STATEMENT });
-/** A batch may have a few steps around the statements of its transaction. */
-const STEPS_MAX = STATEMENTS_MAX + 8;
 
 const REQUEST = v.variant("type", [
   v.object({ type: v.literal("execute"), stmt: STATEMENT }),
@@ -62,7 +61,7 @@ const REQUEST = v.variant("type", [
     batch: v.object({
       steps: v.pipe(
         v.array(STEP),
-        v.maxLength(STEPS_MAX, `A batch exceeds the limit of ${STATEMENTS_MAX} statements`),
+        v.maxLength(RUN_STATEMENTS_MAX, `A batch exceeds the limit of ${STATEMENTS_MAX} statements`),
       ),
     }),
   }),
@@ -74,7 +73,7 @@ const REQUEST = v.variant("type", [
 
 const PIPELINE = v.object({
   baton: v.nullish(v.string()),
-  requests: v.pipe(v.array(REQUEST), v.maxLength(STEPS_MAX)),
+  requests: v.pipe(v.array(REQUEST), v.maxLength(RUN_STATEMENTS_MAX)),
 });
 
 export type HranaStatement = v.InferOutput<typeof STATEMENT>;

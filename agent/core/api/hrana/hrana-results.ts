@@ -7,6 +7,7 @@ const SQLITE_CODES: Partial<Record<ErrorCode, string>> = {
   constraint: "SQLITE_CONSTRAINT",
   "disk-full": "SQLITE_FULL",
   "not-operator": "SQLITE_AUTH",
+  "query-timeout": "SQLITE_INTERRUPT",
   "read-only": "SQLITE_READONLY",
   "result-too-large": "SQLITE_TOOBIG",
   "role-too-low": "SQLITE_AUTH",

@@ -9,6 +9,8 @@ import {
   NEW_CONNECTION,
   type SqlConnection,
 } from "../../datastore/sql-connection.ts";
+import { REQUEST_BYTES_MAX } from "../../store/data/limits.ts";
+import { errorResult } from "../../store/data/statement-error.ts";
 import type { CommandResult, SqlStatement, StatementResult } from "../../store/data/types.ts";
 import { bareName } from "../../store/sql/parse-statements.ts";
 import { COUNTED_VERBS, readSqlShape } from "../../store/sql/sql-shape.ts";
@@ -28,6 +30,7 @@ const BATON = struct<StreamState>({
 });
 /** The stored texts travel with every request. libSQL's driver stores up to 30 texts of 5,000 characters. */
 const STORED_MAX = { texts: 256, length: 256 * 1024 };
+const SQL_LENGTH_MAX = 2 * REQUEST_BYTES_MAX;
 
 /**
  * A stream is Hrana's word for a connection. Each response has a baton, which the client sends with its next request. Here the baton is the
@@ -38,6 +41,8 @@ export class HranaStream {
   readonly texts: string[] = [];
   readonly #connection: SqlConnection;
   readonly #stored: Map<number, string>;
+  /** The total length of the SQL that this request has run. */
+  #length = 0;
   #isClosed = false;
 
   /** Continues the stream of `baton`, or opens a new one. Throws `bad-parameter`. */
@@ -127,7 +132,14 @@ export class HranaStream {
     return { step_results: steps.map(encode), step_errors: errors };
   }
 
-  #run(statements: readonly SqlStatement[]): Promise<CommandResult> {
+  async #run(statements: readonly SqlStatement[]): Promise<CommandResult> {
+    // A short request can name a long stored text any number of times.
+    const length = statements.reduce((sum, { sql }) => sum + sql.length, this.#length);
+    if (length > SQL_LENGTH_MAX) {
+      const message = `The request's SQL exceeds the limit of ${SQL_LENGTH_MAX} characters. Send several requests.`;
+      return [errorResult("too-large", message)];
+    }
+    this.#length = length;
     for (const { sql } of statements) this.texts.push(sql);
     return this.#connection.run(statements);
   }

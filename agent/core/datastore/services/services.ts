@@ -1,3 +1,5 @@
+import { LRUCache } from "lru-cache";
+import { Semaphore } from "../../../platform/async/semaphore.ts";
 import type { Clock } from "../../../platform/clock.ts";
 import { parseErrorCode } from "../../../platform/errors.ts";
 import { invariant } from "../../../platform/invariant.ts";
@@ -46,8 +48,13 @@ type KnownTables = Pick<WriteContext, "actsOnDelete" | "hasSequences">;
 const NEEDS_TABLES = /\bdrop\b|\bsqlite_sequence\b/i;
 const ANY_TABLES: KnownTables = { actsOnDelete: () => true, hasSequences: true };
 
+/** Only this many of a client's transactions wait at the leader, whose room for them all clients share. The others wait on this node. */
+const BEGINNING_MAX = 8;
+const CLIENTS_KEPT = 256;
+
 export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
   const parseQueue = new ParseQueue(clock);
+  const beginning = new LRUCache<string, Semaphore>({ max: CLIENTS_KEPT });
   const write = async (
     statements: readonly SqlStatement[],
     context: WriteContext,
@@ -88,7 +95,14 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       );
       return isAsked ? results : markUndone(results, given.length);
     },
-    transact: (request, { timeoutMs }) => datastore.transact(request, new Deadline(clock, timeoutMs)),
+    transact(request, { timeoutMs }) {
+      const deadline = new Deadline(clock, timeoutMs);
+      const send = () => datastore.transact(request, deadline);
+      if (request.kind !== "begin") return send();
+      const waiting = beginning.get(request.client) ?? new Semaphore(BEGINNING_MAX);
+      beginning.set(request.client, waiting);
+      return waiting.run(send);
+    },
     async query({ json, format }, { level, timeoutMs, signal }) {
       const deadline = new Deadline(clock, timeoutMs);
       return (await datastore.read({ kind: "query", json, format }, { level, deadline, signal })).results;

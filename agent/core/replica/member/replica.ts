@@ -164,6 +164,7 @@ export class Replica {
     this.transactions = new Transactions({
       ...storeContext,
       lock,
+      log: raft,
       proposer: this.proposer,
       reads: this.reads,
       onMigrated: () => waiters.changed(),

@@ -3,33 +3,32 @@ import type { Context } from "../../../platform/async/context.ts";
 import type { Timeout } from "../../../platform/async/scope.ts";
 import { errorTraits } from "../../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import { WRITE_WAIT_MS_MAX } from "../../store/data/limits.ts";
 import { errorResult } from "../../store/data/statement-error.ts";
 import type { CommandResult, SessionGuard } from "../../store/data/types.ts";
 import { isStoreEnded, type Store } from "../../store/store.ts";
 import type { Deadline } from "../deadline.ts";
-import { BARRIER, FLOWS_KEPT } from "../proposal.ts";
-import { isForgotten, isMisdirected, notLeader, overloaded, stopping } from "../sql-errors.ts";
+import { BARRIER } from "../proposal.ts";
+import { isForgotten, isMisdirected, notLeader, stopping } from "../sql-errors.ts";
 import type { Ticket, TransactionRequest, TransactionResponse } from "../transaction-request.ts";
+import type { ReadLog } from "./client-writes.ts";
 import { DRY_RUN_MS, INDIVISIBLE_DRY_RUN_MS, writtenBytesMax } from "./dry-run-rules.ts";
 import type { IndexReads } from "./index-reads.ts";
 import type { Applied } from "./proposals.ts";
 import type { Proposer } from "./proposer.ts";
 import { type CheckedStatement, checkStep, Recording } from "./recording.ts";
+import { TimeLimits, type Timing } from "./time-limits.ts";
 import type { WriteLock } from "./write-lock.ts";
 
-/** After this long, a transaction is rolled back as soon as another writer waits. A running statement may add `WRITE_WAIT_MS_MAX`. */
-export const CONTENDED_MS_MAX = 4_000;
-/** A flow that has run into that limit gets this one instead for `STALL_MEMORY_MS`, so that it cannot hold the lock most of the time. */
-const CONTENDED_AFTER_STALL_MS_MAX = 500;
-const STALL_MEMORY_MS = 30_000;
-/** The limit while nobody waits. It is long enough for a person at a prompt. */
-const OPEN_MS_MAX = 300_000;
 /** Each transaction that waits for the lock holds one of the bus's request slots, and most of those must stay free. */
 const WAITING_MAX = 256;
 /** For this many transactions, the leader remembers how they ended. */
 const ENDED_KEPT = 1024;
+/** The log is searched in pieces of this size. */
+const SEARCHED_BYTES = 256 * 1024;
 
-interface TransactionsOptions extends Pick<Context, "scope" | "clock" | "random"> {
+interface TransactionsOptions extends Pick<Context, "scope" | "clock"> {
+  readonly log: ReadLog;
   readonly proposer: Pick<
     Proposer,
     "propose" | "leads" | "term" | "settled" | "stampWhenSettled" | "dryRunLimit"
@@ -42,15 +41,11 @@ interface TransactionsOptions extends Pick<Context, "scope" | "clock" | "random"
 }
 
 /** The transaction that owns the write lock. */
-interface Owner {
+interface Owner extends Timing {
   readonly id: string;
-  readonly flow: string;
+  readonly index: number;
   readonly term: number;
   readonly recording: Recording;
-  /** When it got the lock. */
-  readonly sinceMs: number;
-  /** How long its statements have run as part of a migration. Up to `INDIVISIBLE_DRY_RUN_MS` of that do not count against its limits. */
-  migratedMs: number;
   isMigration: boolean;
   /** True while the leader works on it, as opposed to waiting for the client. */
   isBusy: boolean;
@@ -77,8 +72,7 @@ export class Transactions {
   readonly #beginning = new Map<string, Promise<TransactionResponse>>();
   /** The outcome of each recent transaction that has been aborted or asked to commit, by its id. */
   readonly #ended = new LRUCache<string, Promise<CommandResult>>({ max: ENDED_KEPT });
-  /** When each flow has last run into `CONTENDED_MS_MAX`. */
-  readonly #stalledMs = new LRUCache<string, number>({ max: FLOWS_KEPT });
+  readonly #limits = new TimeLimits();
 
   constructor(options: TransactionsOptions) {
     this.#options = options;
@@ -136,37 +130,31 @@ export class Transactions {
     const { key } = request;
     const known = this.#beginning.get(key) ?? (this.#owner?.key === key ? this.#owner.response : null);
     if (known !== null) return known;
-    if (this.#beginning.size >= WAITING_MAX) throw overloaded();
+    if (this.#beginning.size >= WAITING_MAX) throw tooManyWaiting();
     const response = this.#begin(request, deadline).finally(() => this.#beginning.delete(key));
     this.#beginning.set(key, response);
     return response;
   }
 
   async #begin(
-    { key, client, statements }: TransactionRequest & { kind: "begin" },
+    { key, client, isReadOnly, statements }: TransactionRequest & { kind: "begin" },
     deadline: Deadline,
   ): Promise<TransactionResponse> {
-    const { proposer, reads, store, lock, clock, random } = this.#options;
+    const { proposer, reads, store, lock, clock, log } = this.#options;
     const [step, { term }] = [checkStep(statements), proposer];
-    const flow = `${client} ${step.find(({ traits }) => traits.verb !== "PRAGMA")?.traits.fingerprint}`;
     await deadline.race(reads.confirmLeadership(), notLeader);
     if (!proposer.leads(term)) throw notLeader();
-    await lock.acquire(flow, deadline, this.#enforceLimits);
+    await lock.acquire(client, deadline, this.#enforceLimits);
     const stamp = await proposer.stampWhenSettled(term, deadline).catch((error: unknown) => {
       lock.release();
       throw error;
     });
-    const id = Buffer.from(random.bytes(16)).toString("hex");
-    const recording = new Recording(store.openDraft(stamp), stamp);
-    const progress = {
-      sinceMs: clock.nowMs(),
-      migratedMs: 0,
-      isMigration: false,
-      isBusy: false,
-      steps: 0,
-      response: null,
+    const [id, nowMs] = [Buffer.from(stamp.seed).toString("hex"), clock.nowMs()];
+    this.#owner = {
+      ...{ id, index: log.commitIndex, term, recording: new Recording(store.openDraft(stamp), stamp) },
+      ...{ client, isReadOnly, sinceMs: nowMs, respondedMs: nowMs, migratedMs: 0 },
+      ...{ isMigration: false, isBusy: false, steps: 0, key, response: null },
     };
-    this.#owner = { id, key, flow, term, recording, ...progress };
     // The client has seen nothing yet, so it can begin again with the next leader.
     return this.#step(this.#owner, deadline, () => step).catch((error: unknown) => {
       throw proposer.leads(term) ? error : notLeader();
@@ -179,7 +167,11 @@ export class Transactions {
     check: () => readonly CheckedStatement[],
   ): Promise<TransactionResponse> {
     const { clock, onMigrated } = this.#options;
-    const [ticket, startMs, wasBusy] = [{ id: owner.id, steps: ++owner.steps }, clock.nowMs(), owner.isBusy];
+    const [ticket, startMs, wasBusy] = [
+      { id: owner.id, index: owner.index, steps: ++owner.steps },
+      clock.nowMs(),
+      owner.isBusy,
+    ];
     owner.isBusy = true;
     const respond = async (): Promise<TransactionResponse> => {
       try {
@@ -195,6 +187,7 @@ export class Transactions {
         throw error;
       } finally {
         owner.isBusy = false;
+        owner.respondedMs = clock.nowMs();
         if (owner.isMigration) {
           owner.migratedMs += clock.nowMs() - startMs;
           onMigrated();
@@ -212,9 +205,17 @@ export class Transactions {
     const { isMigration } = owner;
     if (isMigration) await proposer.settled(owner.term);
     if (this.#owner !== owner) return [];
+    // A migration's query may have to replay the slow statements before it, but must not be slow itself.
+    const migrationMs = step.some(({ statement }) => statement.isLogged)
+      ? INDIVISIBLE_DRY_RUN_MS
+      : 2 * owner.migratedMs + WRITE_WAIT_MS_MAX;
     return owner.recording.run(step, {
       limit: proposer.dryRunLimit(writtenBytesMax(isMigration, store)),
-      timeoutMs: Math.min(isMigration ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, deadline.remainingMs),
+      timeoutMs: Math.min(
+        isMigration ? migrationMs : DRY_RUN_MS,
+        INDIVISIBLE_DRY_RUN_MS,
+        deadline.remainingMs,
+      ),
       blockedMs: () => (isMigration ? 0 : lock.waitedMs),
     });
   }
@@ -225,10 +226,11 @@ export class Transactions {
     else if (owner !== null) this.#ended.set(owner.id, this.#propose(owner, session, deadline));
     const known = this.#ended.get(ticket.id);
     if (known !== undefined) return known;
-    if (session === null) return failure(leaderChanged());
     // mark: transactions: a leader is asked about another leader's commit
-    // An empty batch gets the session's stored result if the commit was applied. Otherwise it uses up the sequence, so the commit never will be.
-    return resultOf(await this.#options.proposer.propose({ ...BARRIER, session }, deadline));
+    // An empty batch gets the session's stored result if the commit was applied. Once it has been applied itself, no commit can follow.
+    const results = resultOf(await this.#options.proposer.propose({ ...BARRIER, session }, deadline));
+    // The client may have sent its COMMIT twice. The first one then had another session.
+    return results ?? failure(mayBeInLog(this.#options.log, ticket) ? sentBefore() : leaderChanged());
   }
 
   /** Keeps the lock until the entry is applied, which the next transaction would have to wait for anyway. */
@@ -237,7 +239,8 @@ export class Transactions {
     const batch = { ...BARRIER, session, writes: [recording.proposal] };
     recording.close();
     try {
-      const results = resultOf(await this.#options.proposer.propose(batch, deadline, { term }));
+      const results =
+        resultOf(await this.#options.proposer.propose(batch, deadline, { term })) ?? failure(leaderChanged());
       // If the sender's session has expired, the entry has done nothing. The sender tries again with a new session.
       if (results.some((result) => result.kind === "error" && isForgotten(result.code)))
         this.#ended.delete(id);
@@ -261,19 +264,12 @@ export class Transactions {
   readonly #enforceLimits = (): void => {
     const [{ clock, lock }, owner] = [this.#options, this.#owner];
     if (owner === null || owner.isBusy || this.#ended.has(owner.id)) return;
-    const nowMs = clock.nowMs();
-    const hasStalled =
-      nowMs - (this.#stalledMs.get(owner.flow) ?? Number.NEGATIVE_INFINITY) < STALL_MEMORY_MS;
-    const contendedMs = hasStalled ? CONTENDED_AFTER_STALL_MS_MAX : CONTENDED_MS_MAX;
-    const limitMs = lock.isWanted ? contendedMs : OPEN_MS_MAX;
-    const leftMs = owner.sinceMs + limitMs + Math.min(owner.migratedMs, INDIVISIBLE_DRY_RUN_MS) - nowMs;
-    if (leftMs > 0) {
-      this.#timeout.setIfSooner(leftMs, this.#enforceLimits);
-      return;
+    const verdict = this.#limits.check(owner, { nowMs: clock.nowMs(), isContended: lock.isWanted });
+    if ("leftMs" in verdict) this.#timeout.setIfSooner(verdict.leftMs, this.#enforceLimits);
+    else {
+      // mark: transactions: a transaction has run out of time
+      this.#abort(owner, aborted(verdict.reason, "Keep transactions short, and try again."));
     }
-    // mark: transactions: a transaction has run out of time
-    if (limitMs === CONTENDED_MS_MAX) this.#stalledMs.set(owner.flow, nowMs);
-    this.#abort(owner, tooSlow(limitMs));
   };
 
   /** Does nothing if the transaction has ended, or is being committed. */
@@ -298,10 +294,23 @@ export class Transactions {
   }
 }
 
-/** Returns the result of a batch's only write, or the batch's own error. A batch without writes means that the commit was never applied. */
-function resultOf({ result }: Applied): CommandResult {
+/** Returns the result of a batch's only write, or the batch's own error. Null if the batch has applied no write. */
+function resultOf({ result }: Applied): CommandResult | null {
   const [batch] = result;
-  return batch?.kind === "batch" ? (batch.results[0] ?? failure(leaderChanged())) : result;
+  return batch?.kind === "batch" ? (batch.results[0] ?? null) : result;
+}
+
+/** False if the log is certain to have no commit of this transaction. */
+function mayBeInLog(log: ReadLog, { id, index }: Ticket): boolean {
+  if (index + 1 < log.firstIndex) return true;
+  const seed = Buffer.from(id, "hex");
+  for (let next = index + 1; next <= log.commitIndex; ) {
+    for (const entry of log.entries(next, log.commitIndex, SEARCHED_BYTES)) {
+      if (entry.kind === "command" && Buffer.from(entry.command).includes(seed)) return true;
+      next += 1;
+    }
+  }
+  return false;
 }
 
 function failure({ code, message }: TrivetError): CommandResult {
@@ -323,14 +332,16 @@ function outOfOrder(): TrivetError {
   return aborted("its requests arrived out of order");
 }
 
-function tooSlow(limitMs: number): TrivetError {
-  const when = {
-    [OPEN_MS_MAX]: "",
-    [CONTENDED_MS_MAX]: " while other writers were waiting",
-    [CONTENDED_AFTER_STALL_MS_MAX]: ` while other writers were waiting (the limit is ${CONTENDED_MS_MAX / 1000} s unless such a transaction has just exceeded that)`,
-  }[limitMs];
-  return aborted(
-    `it was open for longer than the limit of ${limitMs / 1000} s${when}`,
-    "Keep transactions short, and try again.",
+function sentBefore(): TrivetError {
+  return new TrivetError(
+    "outcome-unknown",
+    "The transaction may have been committed by an earlier request. Check before you run it again.",
+  );
+}
+
+function tooManyWaiting(): TrivetError {
+  return new TrivetError(
+    "store-busy",
+    `The transaction did not begin, because the limit of ${WAITING_MAX} waiting transactions is reached. Try again later.`,
   );
 }

@@ -15,7 +15,7 @@ interface Waiter {
  * until they are in the log. Nothing else needs the lock: neither reads, nor Kubernetes, nor the stream.
  *
  * The lock is phase-fair (Brandenburg and Anderson, 2009): all waiting plain writes go between any two transactions. Transactions take turns
- * by flow, so a client that opens many of them delays each other client by only one.
+ * by client, so one that opens many of them delays each other client by only one.
  */
 export class WriteLock {
   readonly #clock: Clock;
@@ -23,15 +23,15 @@ export class WriteLock {
   /** Tells the owner that others are waiting. Null while there is no owner. */
   #notifyOwner: (() => void) | null = null;
   readonly #writes = new Set<Waiter>();
-  /** The waiting transactions of each flow. The next turn belongs to the first flow. No set is empty. */
-  readonly #flows = new Map<string, Set<Waiter>>();
+  /** The waiting transactions of each client. The next turn belongs to the first client. No set is empty. */
+  readonly #clients = new Map<string, Set<Waiter>>();
 
   constructor(clock: Clock) {
     this.#clock = clock;
   }
 
   get isWanted(): boolean {
-    return this.#writes.size > 0 || this.#flows.size > 0;
+    return this.#writes.size > 0 || this.#clients.size > 0;
   }
 
   /** How long the oldest waiter has waited, in milliseconds. 0 if there is none. */
@@ -39,7 +39,7 @@ export class WriteLock {
     const nowMs = this.#clock.nowMs();
     return (
       nowMs -
-      Math.min(nowMs, ...[this.#writes, ...this.#flows.values()].map(([first]) => first?.sinceMs ?? nowMs))
+      Math.min(nowMs, ...[this.#writes, ...this.#clients.values()].map(([first]) => first?.sinceMs ?? nowMs))
     );
   }
 
@@ -51,7 +51,8 @@ export class WriteLock {
         this.#sharers--;
         this.#advance();
       });
-    if (this.#notifyOwner !== null || this.#flows.size > 0) return this.#wait(null, deadline, join).then(run);
+    if (this.#notifyOwner !== null || this.#clients.size > 0)
+      return this.#wait(null, deadline, join).then(run);
     join();
     return run();
   }
@@ -60,8 +61,8 @@ export class WriteLock {
    * Resolves when the caller owns the lock, which it must then `release`. Calls `onWanted` whenever somebody begins to wait for this owner.
    * Rejects with `store-busy` at the deadline.
    */
-  acquire(flow: string, deadline: Deadline, onWanted: () => void): Promise<void> {
-    return this.#wait(flow, deadline, () => {
+  acquire(client: string, deadline: Deadline, onWanted: () => void): Promise<void> {
+    return this.#wait(client, deadline, () => {
       this.#notifyOwner = onWanted;
     });
   }
@@ -74,23 +75,23 @@ export class WriteLock {
 
   /** Rejects all who are waiting. */
   rejectWaiting(error: TrivetError): void {
-    for (const { timer, reject } of [this.#writes, ...this.#flows.values()].flatMap((each) => [...each])) {
+    for (const { timer, reject } of [this.#writes, ...this.#clients.values()].flatMap((each) => [...each])) {
       timer.cancel();
       reject(error);
     }
     this.#writes.clear();
-    this.#flows.clear();
+    this.#clients.clear();
   }
 
-  /** Queues a transaction of `flow`, or a plain write if that is null. Calls `take` at the moment when it gets the lock. */
-  #wait(flow: string | null, deadline: Deadline, take: () => void): Promise<void> {
+  /** Queues a transaction of `client`, or a plain write if that is null. Calls `take` at the moment when it gets the lock. */
+  #wait(client: string | null, deadline: Deadline, take: () => void): Promise<void> {
     return new Promise((resolve, reject) => {
-      const queue = flow === null ? this.#writes : (this.#flows.get(flow) ?? new Set());
-      if (flow !== null) this.#flows.set(flow, queue);
+      const queue = client === null ? this.#writes : (this.#clients.get(client) ?? new Set());
+      if (client !== null) this.#clients.set(client, queue);
       const leave = (): void => {
         timer.cancel();
         queue.delete(waiter);
-        if (flow !== null && queue.size === 0) this.#flows.delete(flow);
+        if (client !== null && queue.size === 0) this.#clients.delete(client);
       };
       const timer = this.#clock.setTimer(msToEnter(deadline), () => {
         leave();
@@ -111,13 +112,13 @@ export class WriteLock {
 
   #advance(): void {
     if (this.#notifyOwner !== null) return;
-    const [next] = this.#flows;
+    const [next] = this.#clients;
     if (next === undefined) this.#admitWrites();
     else if (this.#sharers === 0) {
-      const [flow, queue] = next;
-      // Move the flow to the end of the line.
-      this.#flows.delete(flow);
-      this.#flows.set(flow, queue);
+      const [client, queue] = next;
+      // Move the client to the end of the line.
+      this.#clients.delete(client);
+      this.#clients.set(client, queue);
       queue.values().next().value?.admit();
     }
   }

@@ -16,6 +16,10 @@ const DEFAULTS: ReadonlyMap<string, boolean> = new Map([
 
 export const SCOPED_PRAGMAS: readonly string[] = [...DEFAULTS.keys()];
 
+export function isOnByDefault(scopedPragma: string): boolean {
+  return DEFAULTS.get(scopedPragma) === true;
+}
+
 export interface ScopedPragma {
   readonly name: string;
   readonly isOn: boolean;

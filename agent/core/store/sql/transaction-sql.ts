@@ -15,7 +15,7 @@ export interface SavepointControl {
 }
 
 /** These patterns match the upper-case tokens of a statement. In the last one, `?` stands for the savepoint's name. */
-const BEGIN = /^BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?(?: TRANSACTION)?( READONLY| READ ONLY)?$/;
+const BEGIN = /^BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?(?: TRANSACTION(?: \w+)??)?( READONLY| READ ONLY)?$/;
 const END = /^(COMMIT|END|ROLLBACK)(?: TRANSACTION)?$/;
 const SAVEPOINT = /^(?:SAVEPOINT|RELEASE(?: SAVEPOINT)?|ROLLBACK(?: TRANSACTION)? TO(?: SAVEPOINT)?) \?$/;
 const CONTROL_VERBS = ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"];
