@@ -9,6 +9,16 @@ import { writeBusyboxImage, writeNodeImage } from "./images.ts";
 import { type Box, eventually, Shop, stepsOf } from "./shop.ts";
 import { listOf, podOf, podSpecOf, statefulSetOf, WEB } from "./workloads.ts";
 
+/** Reads in a transaction that spans requests, as a libSQL driver does. */
+const READ_LINES = `let baton = null;
+  const headers = { authorization: "Bearer " + fs.readFileSync("/secret/token", "utf8").trim() };
+  const run = async (sql) => {
+    const body = JSON.stringify({ baton, requests: [{ type: "execute", stmt: { sql } }] });
+    const answer = await (await fetch("https://sql.trivet/v2/pipeline", { method: "POST", headers, body })).json();
+    baton = answer.baton;
+    return answer.results[0].response.result.rows;
+  };
+  run("BEGIN").then(() => run("SELECT sum(cents) FROM sale_line")).then(([[sum]]) => run("COMMIT").then(() => console.log(sum.value)));`;
 const TILL = readFileSync(projectPath("examples/till.yaml"), "utf8");
 const READY_MS = 60_000;
 const LEADER_KILLS = 6;
@@ -225,6 +235,7 @@ t.test("three boxes with Kubernetes", async (t) => {
     const withoutToken =
       'fetch("https://sql.trivet/db/query?q=SELECT+1").then(({ status }) => console.log(status))';
     t.equal(await one.kubectl("exec deployment/till -- node -e", withoutToken), "401");
+    t.equal(await one.kubectl("exec deployment/till -- node -e", READ_LINES), "250");
     t.ok(await eventually("the pod gets answers", asksApi));
   });
 
