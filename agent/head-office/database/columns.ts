@@ -2,6 +2,7 @@ import { hash } from "node:crypto";
 import { bytesToPlain, type PlainValue } from "../../core/store/data/row-change.ts";
 import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { type Cell, type ColumnType, storable } from "./database.ts";
+import { isRichType, RICH_TYPES } from "./rich-types.ts";
 
 /** How the names, types and values of a site's table appear at head office. */
 
@@ -38,13 +39,17 @@ export function tableNameOf(name: string): string {
   return `${lower.slice(0, read)}_${hash("sha256", lower).slice(0, HASH_LENGTH)}`;
 }
 
-/** The first four rules are SQLite's own. It has no types for dates, JSON or UUIDs, so such a column is text, like one without a type. */
+/** The first four rules are SQLite's own. Any other column is text, such as one for UUIDs or one without a type. */
 const TYPE_RULES: readonly (readonly [RegExp, ColumnType])[] = [
   [/INT/i, "integer"],
   [/CHAR|CLOB|TEXT/i, "text"],
   [/BLOB/i, "blob"],
   [/REAL|FLOA|DOUB/i, "real"],
-  [/BOOL/i, "integer"],
+  [/BOOL/i, "boolean"],
+  [/JSON/i, "json"],
+  [/DATETIME|TIMESTAMP/i, "time"],
+  [/DATE/i, "date"],
+  [/TIME/i, "time of day"],
   [/NUM|DEC|MONEY/i, "numeric"],
 ];
 
@@ -55,6 +60,11 @@ export function columnTypeOf(declared: string): ColumnType {
 /** Returns the cell that holds `value` exactly, or undefined if a column of this type cannot. SQLite lets any column have any value. */
 export function toCell(value: PlainValue, type: ColumnType): Cell | undefined {
   if (value === null) return null;
+  if (isRichType(type)) {
+    const cell = approximate(value, type);
+    // `jsonb` reorders keys and reformats numbers, so the site's text cannot be read back from it.
+    return cell !== null && type !== "json" && fromCell(cell, type) === value ? cell : undefined;
+  }
   if (typeof value !== "string")
     return type === "blob" && "hex" in value ? Buffer.from(value.hex, "hex") : undefined;
   if (type === "blob") return Buffer.from(value);
@@ -71,20 +81,27 @@ const NUMBER = /^ *[+-]?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|Infinity) *$
 
 /** Returns the nearest that a column can show of a value that it cannot hold. */
 export function approximate(value: PlainValue, type: ColumnType): Cell {
+  if (isRichType(type)) return typeof value === "string" ? RICH_TYPES[type].parse(value) : null;
   if (typeof value === "string" && NUMBER.test(value)) return toCell(String(Number(value)), type) ?? null;
   const isBytes = typeof value === "object" && value !== null && "hex" in value;
   return type === "text" && isBytes ? storable(Buffer.from(value.hex, "hex").toString()) : null;
 }
 
-/** True if `value` is a number that would be missing from the sum of its column. */
+/** True if a column of this type shows all that `value` means, although perhaps in another form. */
+export function holds(value: PlainValue, type: ColumnType): boolean {
+  return isRichType(type) ? approximate(value, type) !== null : toCell(value, type) !== undefined;
+}
+
+/** True if `value` would be missing from a query of its column: a number from a sum, or a date from a period. */
 export function isMisfit(value: PlainValue, type: ColumnType): boolean {
-  if (typeof value !== "string" || toCell(value, type) !== undefined) return false;
-  return NUMBER.test(value) && approximate(value, type) === null;
+  if (typeof value !== "string" || holds(value, type)) return false;
+  return (isRichType(type) || NUMBER.test(value)) && approximate(value, type) === null;
 }
 
 /** The reverse of `toCell`. Each database has its own way to print a real. */
 export function fromCell(cell: Cell, type: ColumnType): PlainValue {
   if (typeof cell !== "string") return cell && bytesToPlain(cell);
+  if (isRichType(type)) return RICH_TYPES[type].format(cell);
   return type === "real" || (type === "numeric" && !isInt64(cell)) ? String(Number(cell)) : cell;
 }
 

@@ -1,9 +1,20 @@
 /** What head office needs of a database. PostgreSQL and SQLite get the same SQL, apart from what `Dialect` lists. */
 
 /** The types that the columns of a site's table get. */
-export const VALUE_TYPES = ["integer", "real", "numeric", "text", "blob"] as const;
-/** A time is written as ISO 8601. */
-export type ColumnType = (typeof VALUE_TYPES)[number] | "json" | "time";
+export const VALUE_TYPES = [
+  "integer",
+  "real",
+  "numeric",
+  "text",
+  "blob",
+  "boolean",
+  "json",
+  "date",
+  "time",
+  "time of day",
+] as const;
+/** Dates and times are written as in ISO 8601. A `time` is a point in time. */
+export type ColumnType = (typeof VALUE_TYPES)[number];
 
 /** A value, as a database prints and parses it. Only a `blob` is a buffer. Text must not contain NUL. */
 export type Cell = string | Buffer | null;

@@ -17,14 +17,17 @@ import {
   columnNameOf,
   columnTypeOf,
   fromCell,
+  holds,
   isMisfit,
   OWN_COLUMNS,
   toCell,
 } from "./columns.ts";
-import type { Cells, ColumnType, Transaction } from "./database.ts";
+import { type Cells, type ColumnType, type Transaction, VALUE_TYPES } from "./database.ts";
 import { addHistory, PAGE_ROWS, takeRowsAt } from "./history.ts";
 import type { Job, Pass, RowPlace } from "./job.ts";
+import { isRichType } from "./rich-types.ts";
 import { followEvents, RowSet, type RowVersion, type Source, type Span, type StoredRow } from "./row-set.ts";
+import { addUndone, findUndone } from "./undone.ts";
 
 /** PostgreSQL allows 1,600 columns in a table, and SQLite 2,000. */
 const COLUMNS_MAX = 1_000;
@@ -60,6 +63,8 @@ export class FleetTable {
   /** The sites' columns. One whose type a person has changed to something unknown is null, and is treated as if it were missing. */
   readonly #columns: Map<string, ColumnType | null>;
   #queue: (readonly [Source, RowChange])[] = [];
+  /** The history of each site whose messages are being applied. */
+  readonly #histories = new Map<string, readonly Span[]>();
   readonly #columnNames = new Map<string, string>();
 
   private constructor(
@@ -119,6 +124,7 @@ export class FleetTable {
   /** Adds the `columns` that the table lacks, but at most `countMax`. Resolves with the number that it has added. */
   async addColumns(columns: readonly Column[], countMax: number, job: Job): Promise<number> {
     const { addColumn, lockSchema, columnsOf } = this.#transaction;
+    const { types } = this.#transaction.dialect;
     const isMissing = (column: Column): boolean => !this.#columns.has(columnNameOf(column.name));
     if (countMax <= 0 || !columns.some(isMissing)) return 0;
     await this.flush();
@@ -131,7 +137,8 @@ export class FleetTable {
       if (!isMissing(column) || count >= countMax || this.#columns.size >= COLUMNS_MAX) continue;
       const [added, type] = [columnNameOf(column.name), columnTypeOf(column.type)];
       await addColumn(this.#plainName, added, type);
-      this.#columns.set(added, type);
+      // The database may have used a more general type.
+      this.#columns.set(added, VALUE_TYPES.find((each) => types[each] === types[type]) ?? type);
       count += 1;
       if (job.maybeInterrupt("columns")) break;
     }
@@ -140,6 +147,7 @@ export class FleetTable {
 
   /** Queues a change until the next `flush`, which it calls if the queue is full. */
   async add(source: Source, change: RowChange): Promise<void> {
+    this.#histories.set(source.site, source.history);
     if (this.#queue.push([source, change]) >= PAGE_ROWS) await this.flush();
   }
 
@@ -167,7 +175,7 @@ export class FleetTable {
   async fill(site: string, column: string, value: RowValue, job: Job): Promise<boolean> {
     const [name, plain] = [columnNameOf(column), toPlain(value)];
     const type = this.#columns.get(name);
-    if (!type || toCell(plain, type) === undefined) return false;
+    if (!type || !holds(plain, type)) return false;
     await this.#rewrite(job, "fill", site, IS_CURRENT, (row) => ({
       ...row,
       values: new Map(row.values).set(name, plain),
@@ -195,7 +203,8 @@ export class FleetTable {
   }
 
   /** Removes the site's current rows that a snapshot did not have. The snapshot began at the position `since`. */
-  sweep({ site, position, keepsPurged }: Source, since: number, job: Job): Promise<void> {
+  sweep({ site, position, history, keepsPurged }: Source, since: number, job: Job): Promise<void> {
+    this.#histories.set(site, history);
     const isMissing = `${IS_CURRENT} AND _changed NOT BETWEEN ${since} AND ${position}`;
     const removal = keepsPurged ? { purgedAt: job.startedAt, changed: position } : { isDeleted: true };
     return this.#rewrite(job, "sweep", site, isMissing, (row) => ({ ...row, ...removal }));
@@ -217,7 +226,9 @@ export class FleetTable {
   refit(source: Source, job: Job): Promise<void> {
     return this.#rewrite(job, "refit", source.site, `_odd IS NOT NULL AND NOT (${IS_CURRENT})`, (row) => {
       this.#reportMisfits(source, row.values);
-      return row;
+      // A time or JSON stays in `_odd` for good, and all rows of a table may have one.
+      const mayMove = (name: string): boolean => !isRichType(this.#columns.get(name) ?? "text");
+      return row.oddColumns?.some(mayMove) ? row : null;
     });
   }
 
@@ -261,19 +272,19 @@ export class FleetTable {
     return { rows, sums: checksums.sums, untouched };
   }
 
-  /** Replaces each of the site's rows that meet `condition` with the result of `change`. */
+  /** Replaces each of the site's rows that meet `condition` with the result of `change`, unless that is null. */
   async #rewrite(
     job: Job,
     pass: Pass,
     site: string,
     condition: string,
-    change: (row: StoredRow) => StoredRow,
+    change: (row: StoredRow) => StoredRow | null,
   ): Promise<void> {
     const start = job.begin(pass);
     if (start === null) return;
     await this.flush();
     for await (const rows of this.#pages(site, condition, start)) {
-      await this.#write(rows.map(change));
+      await this.#write(rows.flatMap((row) => change(row) ?? []));
       const last = rows[PAGE_ROWS - 1];
       if (last && job.maybeInterrupt(pass, [last.key, last.born])) return;
     }
@@ -367,7 +378,7 @@ export class FleetTable {
       ...{ goneAt, purgedAt, events: JSON.parse(`${events ?? "[]"}`), storedAt },
       values: new Map([...typed.filter(([, value]) => value !== null), ...others]),
     };
-    return { ...stored, isDeleted: false, stored };
+    return { ...stored, isDeleted: false, stored, oddColumns: others.map(([name]) => name) };
   }
 
   async #write(rows: readonly StoredRow[]): Promise<void> {
@@ -375,6 +386,7 @@ export class FleetTable {
     const versions = replaced.map((row) => ({ ...row, name: this.#plainName, content: encodeVersion(row) }));
     for (const { site, content } of versions) this.#onWritten(site, [content]);
     await addHistory(this.#transaction, versions, this.#now);
+    await this.#keepUndone(rows);
     await this.#transaction.queryEach(
       (v) => `DELETE FROM ${this.#name} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
       ["text", "text", "integer"],
@@ -383,6 +395,18 @@ export class FleetTable {
       ),
     );
     await this.#put(rows.flatMap((row) => (row.isDeleted ? [] : { ...row, storedAt: this.#now })));
+  }
+
+  async #keepUndone(rows: readonly StoredRow[]): Promise<void> {
+    const entries: Cells[] = [];
+    for (const row of rows) {
+      const history = this.#histories.get(row.site);
+      const entry = history ? findUndone(this.#plainName, row, history, this.#now) : null;
+      if (entry === null) continue;
+      this.#onWritten(row.site, entry);
+      entries.push(entry);
+    }
+    await addUndone(this.#transaction, entries);
   }
 
   async #put(rows: readonly RowVersion[]): Promise<void> {

@@ -6,6 +6,7 @@ import { FleetTable, type Writing } from "./fleet-table.ts";
 import { forgetHistorySince } from "./history.ts";
 import { addEvents } from "./schema.ts";
 import type { SiteStream } from "./site-stream.ts";
+import { forgetUndoneSince } from "./undone.ts";
 
 /** What `fleet.json` says about a site's keys. */
 export interface SiteKeys {
@@ -71,6 +72,7 @@ async function* setAside(writing: Writing, stream: SiteStream, time: string): As
   await transaction.query(`DELETE FROM trivet_held ${since}`);
   await stream.rollBack(transaction, time);
   await forgetHistorySince(transaction, site, time);
+  await forgetUndoneSince(transaction, site, time);
   stream.distrustTables();
   const event = `The site's key was stolen. Set aside ${count(Number(moved), "message")} that had arrived since ${time}.`;
   await addEvents(transaction, [[site, event]], now);

@@ -9,6 +9,8 @@ export interface Source {
   readonly site: string;
   /** The position of the message. See `SiteStream.positionOf`. */
   readonly position: number;
+  /** See `SiteStream.historyOf`. */
+  readonly history: readonly Span[];
   /** True if rows that the site deletes stay, as purged. */
   readonly keepsPurged: boolean;
   /** True if the table had all of the site's rows before this message. Otherwise an insert may replace a row that is still to come. */
@@ -23,6 +25,10 @@ export interface Source {
 
 /** A range of positions, including both ends. */
 export type Span = readonly [first: number, last: number];
+
+export function isWithin(history: readonly Span[], position: number): boolean {
+  return history.some(([first, last]) => first <= position && position <= last);
+}
 
 /** A row's event at a position. The event counts only while the site's history includes that position. */
 type RowEvent = readonly [kind: "revived" | "purged", position: number];
@@ -55,6 +61,8 @@ export interface StoredRow extends RowVersion {
   isDeleted: boolean;
   /** The version that the database has, or null for a new row. */
   readonly stored: RowVersion | null;
+  /** The columns whose values that version has in `_odd`. */
+  readonly oddColumns?: readonly string[];
 }
 
 /** Returns a row's events, including the purge that `purgedAt` shows. */
@@ -69,11 +77,9 @@ function eventsOf({ events, purgedAt, changed }: StoredRow): readonly RowEvent[]
 /** Returns the row as its birth and its events within `history` have left it. A row that stays gone keeps its last state. */
 export function followEvents(row: StoredRow, history: readonly Span[], now: string): StoredRow {
   const events = eventsOf(row);
-  const isWithin = (position: number) =>
-    history.some(([first, last]) => first <= position && position <= last);
   const positionOf = (wanted: RowEvent[0]): number | undefined =>
-    events.find(([kind, position]) => kind === wanted && isWithin(position))?.[1];
-  if (!isWithin(row.born) && positionOf("revived") === undefined)
+    events.find(([kind, position]) => kind === wanted && isWithin(history, position))?.[1];
+  if (!isWithin(history, row.born) && positionOf("revived") === undefined)
     return { ...row, goneAt: row.goneAt ?? now };
   const purge = positionOf("purged");
   const purgedAt = purge === undefined ? null : (row.purgedAt ?? now);

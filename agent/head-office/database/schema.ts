@@ -17,6 +17,10 @@ const MIGRATIONS: readonly ((dialect: Dialect) => readonly string[])[] = [
       replaced_at ${time} NOT NULL, content text NOT NULL)`,
     "CREATE INDEX trivet_history_by_site ON trivet_history (site, replaced_at)",
     "CREATE INDEX trivet_history_by_name ON trivet_history (site, name, replaced_at)",
+    // See `undone.ts`.
+    `CREATE TABLE trivet_undone (site text NOT NULL, table_name text NOT NULL, key text NOT NULL, undone_at ${time} NOT NULL,
+      lost ${json} NOT NULL, restored ${json})`,
+    "CREATE INDEX trivet_undone_by_site ON trivet_undone (site, undone_at)",
     // The tables that the collector has created for the sites.
     "CREATE TABLE trivet_table (name text PRIMARY KEY)",
     // See `SiteStream`.

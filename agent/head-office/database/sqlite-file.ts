@@ -43,7 +43,11 @@ const DIALECT: Dialect = {
     numeric: "NUMERIC",
     text: "TEXT",
     blob: "BLOB",
+    // SQLite has none of these types, so such a column holds the site's values as they are.
+    boolean: "INTEGER",
     json: "TEXT",
+    date: "TEXT",
+    "time of day": "TEXT",
     time: "TEXT",
   },
   serialKey: "INTEGER PRIMARY KEY",

@@ -13,6 +13,7 @@ import { parseChange } from "./parse-change.ts";
 import type { Source } from "./row-set.ts";
 import type { SiteEvent } from "./schema.ts";
 import type { SiteStream, TableState } from "./site-stream.ts";
+import { countUndone } from "./undone.ts";
 
 /** One site may create this many tables and columns. It may use any number of those that exist. */
 const CREATED_MAX = { tables: 100, columns: 2_000 };
@@ -64,6 +65,7 @@ export class TableWriter {
   ): Promise<readonly SentMessage[]> {
     const kept = new Set(batch.keepPurged.map(asciiLowerCase));
     const positionOf = (id: number): number => stream.positionOf({ timeline: batch.timeline, id });
+    const history = stream.historyOf(batch);
     for (const [nth, message] of messages.entries()) {
       if (nth > 0 && this.#isOverdue()) return messages.slice(nth);
       const parsed = parseChange(message);
@@ -81,12 +83,17 @@ export class TableWriter {
         const table = await this.#open(stream, state, change.op === "reset" ? change.columns : null);
         if (table === null) return;
         if (state.timeline !== batch.timeline) {
-          await table.followHistory(stream.site, stream.historyOf(batch), batch.ancestors === null, job);
+          await table.followHistory(stream.site, history, batch.ancestors === null, job);
           if (job.isInterrupted) return;
           const restoredAt = batch.ancestors?.length === 0 ? null : job.startedAt;
           Object.assign(state, { timeline: batch.timeline, isStale: true, restoredAt, snapshot: null });
         }
-        const source = sourceOf(stream.site, state, positionOf(message.id), kept.has(state.table));
+        const source = sourceOf(state, {
+          site: stream.site,
+          position: positionOf(message.id),
+          history,
+          keepsPurged: kept.has(state.table),
+        });
         await this.#apply({ stream, state, table, source, positionOf, job }, message.id, change);
       });
       state.bookmark = job.bookmark;
@@ -203,6 +210,16 @@ export class TableWriter {
         stream.site,
         `A snapshot of ${state.table} has arrived, with ${count(rows, "row")}.`,
       ]);
+    if (restoredAt !== null) await this.#reportUndone(stream.site, tableNameOf(state.table), restoredAt);
+  }
+
+  async #reportUndone(site: string, table: string, restoredAt: string): Promise<void> {
+    const rows = await countUndone(this.#writing.transaction, site, table, restoredAt);
+    if (rows === 0) return;
+    this.events.push([
+      site,
+      `The restore has taken back changes to ${count(rows, "row")} of ${table}. The table trivet_undone has the lost values.`,
+    ]);
   }
 
   /**
@@ -237,16 +254,15 @@ function giveUp(state: TableState, reason: string): void {
   state.problem ??= `${reason}: ${HELP}`;
 }
 
-function sourceOf(site: string, state: TableState, position: number, keepsPurged: boolean): Source {
+function sourceOf(
+  state: TableState,
+  known: Pick<Source, "site" | "position" | "history" | "keepsPurged">,
+): Source {
   const { check, isStale, restoredAt, snapshot } = state;
   return {
-    ...{
-      site,
-      position,
-      keepsPurged,
-      isRestoring: restoredAt !== null,
-      isComplete: !isStale && snapshot === null,
-    },
+    ...known,
+    isRestoring: restoredAt !== null,
+    isComplete: !isStale && snapshot === null,
     onRepaired() {
       if (check !== null) check.repaired += 1;
     },

@@ -72,6 +72,120 @@ for (const [engine, database] of Object.entries(databases))
       t.strictSame(await rows("SELECT * FROM payroll"), []);
     });
 
+    await t.test("dates, times, booleans and JSON get their types, and no value is lost", async (t) => {
+      const send = siteOf("typed");
+      const types = {
+        id: "INTEGER",
+        at: "DATETIME",
+        day: "DATE",
+        opens: "TIME",
+        paid: "BOOLEAN",
+        extra: "JSON",
+      };
+      const columns = Object.entries(types).map(([name, type]) => ({ name, type }));
+      const values = [
+        { at: "2027-01-04 10:30:00", day: "2027-01-04", opens: "08:00:00", paid: 1 },
+        {
+          at: "2027-01-04T11:30:00.250+01:00",
+          day: "2027-01-04T00:10:00+01:00",
+          opens: "08:00",
+          paid: "true",
+          extra: '{"b": 1.0, "a": "\\u0000"}',
+        },
+        { at: 1799058600, day: 1799058600000, opens: "08:00:00.5", paid: 0, extra: "[]" },
+        { at: 2461409.9375, day: "2027-01-04 23:59", opens: "08:00:00.1234567", paid: "F", extra: 5 },
+      ];
+      const insert = (row: object, nth: number) => ({
+        op: "insert",
+        key: { id: nth },
+        row: { id: nth, ...row },
+      });
+      t.match(await send("typed", [{ op: "reset", columns, key: ["id"] }, ...values.map(insert)]), {
+        problem: null,
+      });
+      const odd = { at: "2027-02-30 10:00:00", day: "soon", opens: "24:30", paid: 2, extra: "[1e99999]" };
+      const receipt = await send("typed", [insert(odd, 4)]);
+      // A new column with a default makes the collector read every row and write it again.
+      await send("typed", [{ op: "add column", column: { name: "is_new", type: "BOOL" }, value: 1 }]);
+      await send(
+        "typed",
+        [0, 1, 2, 3, 4].map((id) => ({ op: "delete", key: { id } })),
+      );
+      const kept = await rows(
+        "SELECT content FROM trivet_history WHERE name = 'typed' ORDER BY id DESC LIMIT 5",
+      );
+      t.strictSame(
+        kept.toReversed().map((row) => Object.fromEntries(JSON.parse(row).values)),
+        [...values, odd].map((row, id) =>
+          Object.fromEntries(
+            Object.entries({ id, ...row, is_new: 1 }).map(([name, value]) => [name, `${value}`]),
+          ),
+        ),
+      );
+      if (engine === "SQLite") return;
+      t.match(receipt, { problem: /typed.at cannot hold/ });
+      await send("typed", [...values, odd].map(insert));
+      t.strictSame(
+        await rows(
+          "SELECT date_trunc('minute', at), day, opens < '08:01', paid, extra -> 'b', _odd IS NULL FROM typed ORDER BY id",
+        ),
+        [
+          "2027-01-04 10:30:00+00 2027-01-04 t t  t",
+          "2027-01-04 10:30:00+00 2027-01-04 t t 1.0 f",
+          "2027-01-04 10:30:00+00 2027-01-04 t f  f",
+          "2027-01-04 10:30:00+00 2027-01-04 t f  f",
+          "     f",
+        ],
+      );
+    });
+
+    await t.test("the changes that a restore takes back are kept, and are reported once", async (t) => {
+      const complete = (since: number, count: number) => ({ op: "complete", since, rows: count });
+      const before = siteOf("bar");
+      await before("tab", [
+        reset("id", "cents"),
+        complete(1, 0),
+        ...[1, 2, 3, 4].map((id) => put("insert", id, 0)),
+      ]);
+      const ancestors = [{ timeline: "a", id: 6 }];
+      // Tabs 1 and 2 are paid, 3 gets another key, 4 is only touched, and 5 is new.
+      await before("tab", [
+        put("update", 1, 480),
+        put("update", 2, 90),
+        { ...put("update", 9, 0), key: { id: 3 } },
+        put("update", 4, 0),
+        put("insert", 5, 7),
+      ]);
+      const snapshot = [
+        reset("id", "cents"),
+        put("update", 2, 15),
+        put("snapshot", 1, 0),
+        put("snapshot", 2, 15),
+        put("snapshot", 3, 0),
+        put("snapshot", 4, 0),
+        complete(1, 4),
+      ];
+      await siteOf("bar", { timeline: "b", ancestors })("tab", snapshot);
+      const undone =
+        "SELECT key, lost ->> 'cents', restored ->> 'cents' FROM trivet_undone WHERE site = 'bar' ORDER BY key";
+      t.strictSame(await rows(undone), ['["1"] 480 0', '["2"] 90 15', '["9"] 0 ']);
+      t.strictSame(await rows("SELECT id, cents FROM tab WHERE gone_at IS NULL ORDER BY id"), [
+        "1 0",
+        "2 15",
+        "3 0",
+        "4 0",
+      ]);
+      await siteOf("bar", { timeline: "c", ancestors: [...ancestors, { timeline: "b", id: 7 }] })(
+        "tab",
+        snapshot,
+      );
+      t.equal((await rows(undone)).length, 3, "a restore that takes nothing back adds nothing");
+      t.match(await rows("SELECT event FROM trivet_event WHERE site = 'bar' AND event LIKE '%taken back%'"), {
+        length: 1,
+        0: /3 rows of tab/,
+      });
+    });
+
     await t.test("a site may create only so many tables and columns", async (t) => {
       const [many, wide] = [siteOf("many", {}, 60_000), siteOf("wide", {}, 60_000)];
       for (let nth = 1; nth <= 100; nth++) await many(`t${nth}`, [reset("id")]);
@@ -350,7 +464,19 @@ for (const [engine, database] of Object.entries(databases))
       const row = fc.dictionary(text, value, { maxKeys: 3 });
       const column = fc.record({
         name: text,
-        type: fc.constantFrom("", "INT", "REAL", "DECIMAL", "BLOB", "');--"),
+        type: fc.constantFrom(
+          "",
+          "INT",
+          "REAL",
+          "DECIMAL",
+          "BLOB",
+          "BOOL",
+          "JSON",
+          "DATE",
+          "TIME",
+          "DATETIME",
+          "');--",
+        ),
       });
       const since = fc.nat(50);
       const payload = fc.oneof(
