@@ -85,13 +85,12 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       const tables = needsTables ? await readTables(datastore, deadline) : ANY_TABLES;
       await parseQueue.wait(given);
       const strings = given.map(splitString);
-      const statements = strings.flat();
-      if (statements.length === given.length)
-        return write(given, { ...tables, wantsTransaction: isAsked }, session, deadline);
+      if (strings.every(({ length }) => length === 1))
+        return await write(given, { wantsTransaction: isAsked, ...tables }, session, deadline);
       // A string with several statements is usually a migration, which must not be applied in part.
       const results = joinResults(
         strings,
-        await write(statements, { ...tables, wantsTransaction: true }, session, deadline),
+        await write(strings.flat(), { wantsTransaction: true, ...tables }, session, deadline),
       );
       return isAsked ? results : markUndone(results, given.length);
     },

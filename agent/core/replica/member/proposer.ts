@@ -226,8 +226,8 @@ export class Proposer {
 
   /** Returns the limits for a dry run that may write `bytesMax` if the disks have room for that. */
   dryRunLimit(bytesMax: number): DryRunLimit {
-    const disk = this.#diskLimit();
-    return { ...disk, bytesMax: Math.min(disk.bytesMax, bytesMax), memoryBytesMax: this.#memoryBytesMax() };
+    const { bytesMax: diskBytesMax, mayGrow } = this.#diskLimit();
+    return { bytesMax: Math.min(diskBytesMax, bytesMax), mayGrow, memoryBytesMax: this.#memoryBytesMax() };
   }
 
   /** Call this when this member may have lost leadership. */
