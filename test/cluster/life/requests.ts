@@ -98,7 +98,10 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
       t.match(await errorOf(agent, "FROBNICATE kept"), /syntax error/);
       t.match(await errorOf(agent, "INSERT INTO missing VALUES (1)"), /no such table: missing/);
       t.match(await errorOf(agent, "ATTACH 'x.db' AS x"), /ATTACH/);
-      t.match(await errorOf(agent, "INSERT INTO kept VALUES (1, ''); DELETE FROM kept"), /one statement/i);
+      t.match(await errorOf(agent, "DELETE FROM kept; DELETE FROM missing"), /no such table: missing/);
+      t.match(await agent.execute([["INSERT INTO kept VALUES (?, ''); DELETE FROM kept", 1]]), {
+        results: [{ error: /one statement/ }],
+      });
       t.match(await errorOf(agent, "BEGIN"), /BEGIN|transaction/);
       t.match(await errorOf(agent, "UPDATE _trivet_meta SET value = 0"), /_trivet_/);
       t.match(await agent.query("SELECT 1", "sometimes"), { status: 400, code: String, error: /level/ });
