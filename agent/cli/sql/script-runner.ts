@@ -4,8 +4,8 @@ import { readSqlShape } from "../../core/store/sql/sql-shape.ts";
 import { parseControl } from "../../core/store/sql/transaction-sql.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { printNote, UsageError } from "../command.ts";
+import { HranaConnection } from "./hrana-connection.ts";
 import { ScriptDatabase } from "./local-sqlite.ts";
-import { SqlConnection } from "./sql-connection.ts";
 import { isFrame, type SqlRequest, SqlScript } from "./sql-script.ts";
 import { printOwn, printResults, runAndPrint, type SqlShell } from "./sql-shell.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
@@ -135,7 +135,7 @@ export class ScriptRunner {
   }
 
   async #runInteractive(statements: readonly string[]): Promise<void> {
-    const connection = new SqlConnection(this.#shell.client);
+    const connection = new HranaConnection(this.#shell.client);
     const results = await connection.run(statements).finally(() => connection.rollBack());
     printOwn(
       this.#shell,

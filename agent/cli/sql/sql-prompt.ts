@@ -9,7 +9,7 @@ import { messageOf } from "../../platform/trivet-error.ts";
 import { printData, printLines, printNote, UsageError } from "../command.ts";
 import { SQL_MODES, type SqlMode } from "../sql-mode.ts";
 import { fetchBackup } from "../whole-database.ts";
-import { SqlConnection } from "./sql-connection.ts";
+import { HranaConnection } from "./hrana-connection.ts";
 import { printOwn, runAndPrint, type SqlShell } from "./sql-shell.ts";
 import { isBlankSql, splitStatements } from "./sql-text.ts";
 
@@ -51,7 +51,7 @@ export class SqlPrompt {
   #shell: SqlShell;
   readonly #terminal: Interface;
   #history: readonly string[] = readHistory();
-  readonly #connection: SqlConnection;
+  readonly #connection: HranaConnection;
   #pending = "";
   #hasQuit = false;
   /** Aborts the running statements. Null while the prompt is idle. */
@@ -59,7 +59,7 @@ export class SqlPrompt {
 
   constructor(shell: SqlShell) {
     this.#shell = shell;
-    this.#connection = new SqlConnection(shell.client);
+    this.#connection = new HranaConnection(shell.client);
     this.#terminal = createInterface({
       input: process.stdin,
       output: process.stdout,

@@ -17,7 +17,7 @@ export interface SqlRequest {
   readonly repeated?: number;
   /** True if several INSERTs were merged into one statement. */
   readonly isJoined?: true;
-  /** Set if the statements need a `SqlConnection`, because they use savepoints or are rolled back. They then include BEGIN and its end. */
+  /** Set if the statements need a `HranaConnection`, because they use savepoints or are rolled back. They then include BEGIN and its end. */
   readonly isInteractive?: true;
   /** Set if the transaction is too large for one request and is split into parts. The final part is `last`. */
   readonly part?: "more" | "last";

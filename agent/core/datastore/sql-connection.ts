@@ -122,7 +122,7 @@ export class SqlConnection {
 
   /**
    * Runs strings of SQL in order until one fails, and resolves with a result for each that has run. Errors are results, too, and have the
-   * codes of `SqlService`. If a string holds several statements outside a transaction, they are atomic.
+   * codes of `SqlService`. If a string holds several statements outside a transaction, its writes are atomic.
    */
   async run(strings: readonly SqlStatement[]): Promise<CommandResult> {
     await this.#options.parseQueue.wait(strings);
@@ -183,7 +183,7 @@ export class SqlConnection {
     return asked === undefined ? null : singleRow({ [asked]: Number(!isOnByDefault(asked)) });
   }
 
-  /** Runs statements outside a transaction, atomically. */
+  /** Outside a transaction, runs the statements up to the last write atomically. If there is no write, runs only the first query. */
   async #runAlone(group: readonly Piece[]): Promise<CommandResult> {
     const { sql, admitWrite } = this.#options;
     const lastWrite = group.findLastIndex(({ check }) => isWrite(check));

@@ -33,7 +33,7 @@ interface HranaValue {
 }
 
 /** Runs SQL over Hrana, as a libSQL driver does, so that a transaction can span requests. */
-export class SqlConnection {
+export class HranaConnection {
   isInTransaction = false;
   readonly #client: SqlClient;
   #baton: string | null = null;
