@@ -36,6 +36,7 @@ export type Variants<T extends { readonly kind: string }> = {
 const OPTIONS = { useRecords: false, structuredClone: false, mapsAsObjects: true, tagUint8Array: false };
 const encoder = new Encoder(OPTIONS) as Encoder & { useBuffer(buffer: Buffer): void };
 const decoder = new Decoder(OPTIONS);
+const ENCODER_BYTES_MIN = 8_192;
 const ENCODER_BYTES_MAX = 1024 * 1024;
 
 /** Turns plain data into bytes, and back. */
@@ -70,9 +71,10 @@ function codecOf<T>(write: Codec<T>["write"], read: Codec<T>["read"], syntax = C
 function printCbor(wire: unknown): Buffer {
   const body = Array.isArray(wire) && wire.at(-1);
   if (body instanceof Uint8Array && body.length > ENCODER_BYTES_MAX / 4)
-    encoder.useBuffer(Buffer.allocUnsafeSlow(body.length + POOL_BYTES));
+    encoder.useBuffer(Buffer.allocUnsafeSlow(body.length + ENCODER_BYTES_MIN));
   const encoded = encoder.encode(wire);
-  if (encoded.buffer.byteLength > ENCODER_BYTES_MAX) encoder.useBuffer(Buffer.allocUnsafeSlow(POOL_BYTES));
+  if (encoded.buffer.byteLength > ENCODER_BYTES_MAX)
+    encoder.useBuffer(Buffer.allocUnsafeSlow(ENCODER_BYTES_MIN));
   return encoded;
 }
 
@@ -122,12 +124,15 @@ export function convert<T, Stored>(
   );
 }
 
-/** Node allocates small buffers from a pool of this size. */
-const POOL_BYTES = 8_192;
-
-/** Returns bytes that are safe to keep. A small view of a large buffer is copied, because it would keep the whole buffer in memory. */
+/**
+ * Returns bytes that are safe to keep. A small view of a large buffer is copied, because it would keep the whole buffer in memory.
+ * The copy avoids Node's buffer pool for the same reason: there, a few bytes keep 8 KiB alive.
+ */
 export function ownBytes(view: Uint8Array): Uint8Array {
-  return view.buffer.byteLength > 2 * view.byteLength + POOL_BYTES ? Buffer.from(view) : view;
+  if (view.buffer.byteLength <= 2 * view.byteLength) return view;
+  const copy = Buffer.allocUnsafeSlow(view.byteLength);
+  copy.set(view);
+  return copy;
 }
 
 const array = checked<readonly unknown[]>("an array", Array.isArray);

@@ -1,5 +1,6 @@
 import { randomUUID } from "node:crypto";
 import type { NewMessage, Will, WillHolder } from "../../core/store/data/stream.ts";
+import { ownBytes } from "../../platform/encoding/codec.ts";
 import { matchesTopic } from "../../platform/text/topic-filter.ts";
 import { BYTES_PER_PACKET, type Connection } from "./connection.ts";
 import type { ForbiddenTopics } from "./forbidden-topics.ts";
@@ -206,8 +207,8 @@ export class Client {
   }
 
   #checkWill(will: Publication, graceS: number): Will {
-    // Copy the payload. It is a view into a chunk from the socket, and would keep that whole chunk in memory.
-    const message = this.#toMessage({ ...will, payload: Buffer.from(will.payload) }, false);
+    // The payload is a view into a chunk from the socket.
+    const message = this.#toMessage({ ...will, payload: ownBytes(will.payload) }, false);
     demand(
       message.payload.length + message.details.length <= WILL_BYTES_MAX,
       "quotaExceeded",

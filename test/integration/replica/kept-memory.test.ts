@@ -9,7 +9,8 @@ t.test("ownBytes() copies only views into much larger buffers", (t) => {
   const small = large.subarray(10, 20);
   t.equal(ownBytes(large), large);
   t.strictSame(Buffer.from(ownBytes(small)), Buffer.from(small));
-  t.ok(ownBytes(small).buffer.byteLength < 10_000);
+  t.equal(ownBytes(small).buffer.byteLength, 10);
+  t.equal(ownBytes(Buffer.from("pooled")).buffer.byteLength, 6);
   t.end();
 });
 
@@ -31,7 +32,7 @@ t.test("a log entry does not retain the buffer that it was encoded or received i
     const entries = each.raft.entries(1, commitIndex, 1024 * 1024);
     const kept = entries.flatMap((entry) => (entry.kind === "command" ? [entry.command] : []));
     t.ok(kept.length >= 2);
-    for (const command of kept)
-      t.ok(command.buffer.byteLength < 20_000, `${command.buffer.byteLength} bytes`);
+    for (const { buffer, byteLength } of kept)
+      t.ok(buffer.byteLength <= 2 * byteLength, `${byteLength} bytes retain ${buffer.byteLength}`);
   }
 });
