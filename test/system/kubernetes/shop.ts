@@ -13,6 +13,7 @@ import { bootCommand, cleanUpCommand } from "../../../agent/cli/dev/dev-box.ts";
 import type { StatusResponse } from "../../../agent/cli/format-status.ts";
 import { messageOf } from "../../../agent/platform/trivet-error.ts";
 import { CONTAINERD_SOCKET } from "../../../agent/privileged/kubernetes-host/images.ts";
+import { AS_SERVICE } from "../../harness/as-service.ts";
 import { BUNDLE } from "../../harness/bundle.ts";
 import { logPath } from "../../harness/logs.ts";
 import { CONDA_BIN, needPrograms, UNSTABLE_BIN } from "../../harness/programs.ts";
@@ -143,7 +144,7 @@ export class Box {
     const agent = [
       ...[
         process.execPath,
-        "--max-semi-space-size=4",
+        AS_SERVICE.NODE_OPTIONS,
         BUNDLE,
         "agent",
         ...(flags.includes("--kubernetes") ? [] : ["--kubernetes", "on"]),
@@ -151,8 +152,7 @@ export class Box {
       ],
       ...["--mqtt", "0.0.0.0:8883", "--discovery", "mdns", "--socket", "/run/trivet/api.sock", ...flags],
     ];
-    const loop =
-      'while :; do until MALLOC_ARENA_MAX=1 "$@" 2>> /var/log/trivet.log; do sleep 2; done; rm /run/again || sleep infinity; done';
+    const loop = `while :; do until MALLOC_ARENA_MAX=${AS_SERVICE.MALLOC_ARENA_MAX} "$@" 2>> /var/log/trivet.log; do sleep 2; done; rm /run/again || sleep infinity; done`;
     const [program = "", ...args] = [
       ...bootCommand(this, BUNDLE),
       "sh",
