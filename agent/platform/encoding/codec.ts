@@ -128,7 +128,7 @@ export function convert<T, Stored>(
  * Returns bytes that are safe to keep. A small view of a large buffer is copied, because it would keep the whole buffer in memory.
  * The copy avoids Node's buffer pool for the same reason: there, a few bytes keep 8 KiB alive.
  */
-export function ownBytes(view: Uint8Array): Uint8Array {
+export function ownBytes<Bytes extends Uint8Array>(view: Bytes): Bytes | Buffer {
   if (view.buffer.byteLength <= 2 * view.byteLength) return view;
   const copy = Buffer.allocUnsafeSlow(view.byteLength);
   copy.set(view);
