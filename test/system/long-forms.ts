@@ -37,7 +37,8 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
   "cluster/office/page": { SITES: 10_000 },
   "cluster/office/model": { SEEDS: 5, STEPS: 150 },
   "integration/office/model": { SEEDS: 20, STEPS: 150 },
-  "integration/office/odd-sites": { RUNS: 5_000 },
+  // All runs share one table, so each run is slower than the last.
+  "integration/office/odd-sites": { RUNS: 1_000 },
   "cluster/life/old-cpu": { EMULATED: 1 },
   "cluster/life/startup": { CUT_STRIDE: 1 },
   "system/etcd/kubernetes": { API_SERVERS: 3, OBJECTS: 1_000, COMPACTION_S: 30 },
