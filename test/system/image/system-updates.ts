@@ -53,16 +53,19 @@ export async function testSystemUpdates(
   for (const name of ["till", "www/flashed", "good", "broken"])
     await box.run(`cat > /data/${basename(name)}.tvt`, join(cwd, `${name}.tvt`));
 
+  /** Polls a file, because polling with `trivet` would take the emulated CPU away from the installation. */
+  const untilEnded = (version: string): Promise<string> =>
+    untilShown(
+      box,
+      "cat /var/lib/trivet-firmware/last.json",
+      new RegExp(`"manifest":\\{"name":"\\w+","version":"[^"]*${version}"`),
+    );
   /** Resolves with the status at the end of the installation. */
   const install = async (name: string, version: string, meanwhile?: () => Promise<void>): Promise<string> => {
     const startMs = performance.now();
     await box.run(`systemd-run trivet update install /data/${name}.tvt`);
     await meanwhile?.();
-    await untilShown(
-      box,
-      "cat /var/lib/trivet-firmware/last.json",
-      new RegExp(`"manifest":\\{"name":"\\w+","version":"[^"]*${version}"`),
-    );
+    await untilEnded(version);
     t.comment(`${name}: ${Math.round((performance.now() - startMs) / 1_000)} s`);
     return untilShown(box, "trivet update status", /Installed/);
   };
@@ -129,6 +132,7 @@ export async function testSystemUpdates(
     };
     await office.publish({ settings: { "update-rate": 2 ** 30 }, rules: [rule] });
     await untilShown(box, "trivet status", /system on \S+ updating: \S+ installing/);
+    await untilEnded(`${flashed}`);
     await untilShown(
       box,
       "trivet status",
