@@ -318,7 +318,8 @@ function volumeNameOf(claim: Claim): string {
   return `pvc-${claim.metadata.uid}`;
 }
 
-function toLocalVolume(volume: Volume): LocalVolume | null {
+/** Returns null for a volume of another provisioner. */
+export function toLocalVolume(volume: Volume): LocalVolume | null {
   const { metadata, spec, status } = volume;
   const nodeId = metadata.labels?.[BOX_LABEL];
   if (metadata.annotations?.[PROVISIONED_BY] !== PROVISIONER || nodeId === undefined) return null;

@@ -2,7 +2,14 @@ import { isDeepStrictEqual } from "node:util";
 import { type ObjectsService, retryConflict } from "../../../../core/datastore/objects-service.ts";
 import type { Backup } from "../../../backup/backup.ts";
 import { claimsOf, type Pod } from "../move-pods.ts";
-import type { LocalVolume, Source, Volume } from "./local-path.ts";
+import {
+  type ClaimedVolume,
+  isClaimed,
+  type LocalVolume,
+  type Source,
+  toLocalVolume,
+  type Volume,
+} from "./local-path.ts";
 
 /**
  * A replacement gives some volumes new data, usually on another box. It is one object in Trivet's store, so any box can continue it.
@@ -80,6 +87,18 @@ export function planOf({ nodeId, items }: Replacement): string {
 
 export function isSwitching({ items }: Replacement): boolean {
   return items.some(({ saved }) => saved !== undefined);
+}
+
+/** Adds the volumes whose PersistentVolumes step 4 has deleted. A replacement can get stuck there, so a person must still be able to name them. */
+export function withSaved(
+  volumes: readonly ClaimedVolume[],
+  replacements: readonly Replacement[],
+): readonly ClaimedVolume[] {
+  const absent = replacements
+    .flatMap(({ items }) => items.flatMap(({ saved }) => (saved && toLocalVolume(saved)) ?? []))
+    .filter(isClaimed)
+    .filter(({ claim }) => !volumes.some((each) => each.claim === claim));
+  return [...volumes, ...absent];
 }
 
 /** Returns the source for the part of a backup that `matches`. Returns null if the backup has no such part. */

@@ -2,7 +2,7 @@ import { ObjectMirror } from "../../../../core/datastore/object-mirror.ts";
 import type { ObjectsService } from "../../../../core/datastore/objects-service.ts";
 import { AGAIN, retry } from "../../../../platform/async/retry.ts";
 import { randomHex } from "../../../../platform/random.ts";
-import { messageOf, TrivetError } from "../../../../platform/trivet-error.ts";
+import { messageOf } from "../../../../platform/trivet-error.ts";
 import type { BackupStore } from "../../../backup/backup.ts";
 import type { Takeovers } from "../../../failover/lease.ts";
 import { volumeOf } from "../../box-layout.ts";
@@ -22,6 +22,7 @@ import {
   planOf,
   REPLACEMENT_KIND,
   type Replacement,
+  withSaved,
 } from "./replacement.ts";
 import { runReplacement } from "./run-replacement.ts";
 
@@ -128,7 +129,7 @@ export class Replacements {
    * Resolves once this box's mirror has them. Rejects as `KubeClient` and `ObjectsService` do.
    */
   async request(client: KubeClient, choose: (volume: ClaimedVolume) => Source | null): Promise<void> {
-    for (const group of await readGroups(client)) {
+    for (const group of await this.#readGroups(client)) {
       const wanted = group.flatMap((volume) => {
         const source = choose(volume);
         return source ? this.#itemFor(volume, source) : [];
@@ -147,11 +148,30 @@ export class Replacements {
     }
   }
 
-  /** Ends the replacement of this copy, so that it stays in use. Rejects with `conflict` if it is too late for that. */
-  async cancel(copy: string): Promise<void> {
+  /** Keeps the volume's present copy in use, and those that were to be replaced with it. Rejects as `ObjectsService` does. */
+  async cancel({ nodeId, copy }: ClaimedVolume): Promise<void> {
     const replacement = this.all.find(({ items }) => items.some(({ from }) => from === copy));
-    if (replacement && (await this.#drop(replacement)) !== null)
-      throw new TrivetError("conflict", `${copy} is being replaced right now. Try again in a minute.`);
+    if (replacement === undefined) return;
+    const turnBack = (item: Item): Item => ({
+      ...item,
+      to: item.from,
+      source: { kind: "copy", nodeId, copy: item.from },
+    });
+    // Once the switch has begun, only its last step brings the PersistentVolumes back.
+    await changeReplacement(this.#options.objects, replacement.name, (now) =>
+      now && isSwitching(now)
+        ? { ...now, cause: "request", items: now.items.map(turnBack), nodeId: null, obstacle: null }
+        : null,
+    );
+  }
+
+  /** Reads the API server and not the mirrors, which lag after a replacement and after a restore of Kubernetes' objects. */
+  async readVolumes(client: KubeClient): Promise<readonly ClaimedVolume[]> {
+    return withSaved(await readClaimedVolumes(client), this.all);
+  }
+
+  async #readGroups(client: KubeClient): Promise<readonly (readonly ClaimedVolume[])[]> {
+    return groupVolumes(await this.readVolumes(client), (await listActivePods(client)).map(claimsOf));
   }
 
   async #untilMirrored(name: string): Promise<void> {
@@ -205,7 +225,7 @@ export class Replacements {
 
   async #open(round: Round): Promise<void> {
     const { objects, logger } = this.#options;
-    for (const group of await readGroups(round.client)) {
+    for (const group of await this.#readGroups(round.client)) {
       const lost = group.filter((volume) => this.#causeOf(volume, round) !== null);
       const cause = lost[0] && this.#causeOf(lost[0], round);
       // If one of a pod's volumes must wait for its box, moving the others would only lose data.
@@ -258,12 +278,9 @@ export class Replacements {
 
   async #dropIfObsolete(replacement: Replacement, round: Round): Promise<void> {
     // The mirror lags after a restore of Kubernetes' objects.
-    const volumes = await readClaimedVolumes(round.client);
-    if (this.#isObsolete(replacement, { ...round, volumes })) await this.#drop(replacement);
-  }
-
-  #drop(replacement: Replacement): Promise<Replacement | null> {
-    return this.#change(replacement, (now) => (isSwitching(now) ? now : null));
+    const volumes = await this.readVolumes(round.client);
+    if (this.#isObsolete(replacement, { ...round, volumes }))
+      await this.#change(replacement, (now) => (isSwitching(now) ? now : null));
   }
 
   async #noteFailure(replacement: Replacement, error: unknown): Promise<never> {
@@ -278,11 +295,6 @@ export class Replacements {
       now && planOf(now) === planOf(known) ? change(now) : now,
     );
   }
-}
-
-/** Reads the API server and not the mirrors, which lag after a replacement and after a restore of Kubernetes' objects. */
-async function readGroups(client: KubeClient): Promise<readonly (readonly ClaimedVolume[])[]> {
-  return groupVolumes(await readClaimedVolumes(client), (await listActivePods(client)).map(claimsOf));
 }
 
 function roomsOf({ states }: Round): ReadonlyMap<string, number> {

@@ -48,8 +48,11 @@ export async function runReplacement(planned: Replacement, run: Run): Promise<vo
     if (!run.signal.aborted) throw error;
   }
   const live = await Promise.all(planned.items.map((item) => readVolume(item, run)));
-  const isNew = (volume: Volume | null | undefined, { to }: Item): boolean =>
-    volume?.metadata.labels?.[BOX_LABEL] === run.nodeId && copyOf(volume) === to;
+  // After a cancellation, the saved volume already has the wanted copy. But the cancelled run may yet delete it, so it does not count.
+  const isNew = (volume: Volume | null | undefined, { to, saved }: Item): boolean =>
+    volume?.metadata.labels?.[BOX_LABEL] === run.nodeId &&
+    copyOf(volume) === to &&
+    volume.metadata.uid !== saved?.metadata.uid;
   const isPlanned = (now: Replacement | null): now is Replacement =>
     now !== null && planOf(now) === planOf(planned);
   const save = (item: Item, nth: number): Item =>

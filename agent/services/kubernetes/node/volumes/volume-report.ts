@@ -55,24 +55,18 @@ export function findVolumeProblems(view: VolumesView, wallMs: number): readonly 
 export function listVolumes(view: VolumesView): VolumeList {
   const { roster, states, volumes, replacements } = view;
   const nameOf = (nodeId: string) => roster.boxes[nodeId]?.name ?? null;
-  const claimed = volumes.map(({ claim, nodeId, copy, origin }) => ({
-    claim,
-    box: nameOf(nodeId),
-    copy,
-    origin: origin && describeOrigin(origin),
-  }));
-  const items = replacements.flatMap((each) =>
-    each.items.map((item) => ({ ...item, progress: describeProgress(each, view) })),
-  );
-  // For a moment, a volume that is being replaced has no PersistentVolume.
-  const absent = items.flatMap(({ claim, from }) =>
-    claimed.some((each) => each.claim === claim) ? [] : { claim, box: null, copy: from, origin: null },
-  );
+  const progressOf = (claim: string): string | null => {
+    const replacement = replacements.find(({ items }) => items.some((item) => item.claim === claim));
+    return replacement ? describeProgress(replacement, view) : null;
+  };
   return {
-    volumes: [...claimed, ...absent]
-      .map((volume) => ({
-        ...volume,
-        progress: items.find(({ claim }) => claim === volume.claim)?.progress ?? null,
+    volumes: volumes
+      .map(({ claim, nodeId, copy, origin }) => ({
+        claim,
+        box: nameOf(nodeId),
+        copy,
+        origin: origin && describeOrigin(origin),
+        progress: progressOf(claim),
       }))
       .sort((one, other) => one.claim.localeCompare(other.claim)),
     setAside: [...states].flatMap(([nodeId, { setAside }]) =>

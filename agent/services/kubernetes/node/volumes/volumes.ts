@@ -25,7 +25,7 @@ import {
   VOLUMES,
   type Volume,
 } from "./local-path.ts";
-import { groupVolumes, sourceIn } from "./replacement.ts";
+import { groupVolumes, sourceIn, withSaved } from "./replacement.ts";
 import { Replacements, type ReplacementsOptions } from "./replacements.ts";
 import { describeProgress, findVolumeProblems, listVolumes, type VolumesView } from "./volume-report.ts";
 
@@ -132,13 +132,7 @@ export class Volumes implements BackedUpVolumes {
           !own.includes(copy) && (this.#setAside.includes(copy) || !changing.includes(volumeOf(copy))),
       );
     const missing = isListed ? own.filter((copy) => !copies.includes(copy)) : [];
-    this.#replacements.reconcile({
-      ...site,
-      client,
-      volumes: storage.volumes.filter(isClaimed),
-      missing,
-      runsControllers,
-    });
+    this.#replacements.reconcile({ ...site, client, volumes: this.#volumes, missing, runsControllers });
     if (pods !== null)
       storage.confirmFencing((claim) =>
         lease.wouldKill(pods.flatMap(({ uid, claims }) => (claims.includes(claim) ? uid : []))),
@@ -149,8 +143,7 @@ export class Volumes implements BackedUpVolumes {
   requireBackups(): void {
     const { nodeId, backups } = this.#options;
     const saved = backups() === null ? [] : this.sources.flatMap(({ parts }) => parts);
-    const lost =
-      this.#view?.volumes.filter((each) => each.nodeId === nodeId && !saved.includes(each.copy)) ?? [];
+    const lost = this.#volumes.filter((each) => each.nodeId === nodeId && !saved.includes(each.copy));
     if (lost.length === 0) return;
     throw new TrivetError(
       "not-drained",
@@ -166,12 +159,12 @@ export class Volumes implements BackedUpVolumes {
     const { nodeId, backups, clock, scope, logger } = this.#options;
     const own = this.sources.filter((source) => source.nodeId === nodeId);
     if (absence === "leaving") return backups()?.backUpNow(own);
-    const movable = this.#view?.volumes.flatMap(({ copy, restoreAfterMs }) =>
+    const movable = this.#volumes.flatMap(({ copy, restoreAfterMs }) =>
       restoreAfterMs === null ? [] : copy,
     );
     const ended = new AbortController();
     const backup = backups()
-      ?.backUpNow(own.filter(({ parts }) => parts.some((part) => movable?.includes(part))))
+      ?.backUpNow(own.filter(({ parts }) => parts.some((part) => movable.includes(part))))
       .catch((reason: unknown) =>
         logger.log("warn", "Cannot back up a volume before the restart.", { reason }),
       );
@@ -189,7 +182,7 @@ export class Volumes implements BackedUpVolumes {
   async keepThroughRestore(): Promise<readonly string[]> {
     const local = this.#options.site()?.local;
     // The mirror also works while the API server is broken, which may be the reason for the restore.
-    const volumes = local?.storage.volumes.filter(isClaimed) ?? [];
+    const volumes = this.#volumes;
     // The backup may lack a claim's owner, and the garbage collector would then delete the claim.
     for (const { claim } of local?.isServing ? volumes : [])
       await local?.client
@@ -234,7 +227,7 @@ export class Volumes implements BackedUpVolumes {
 
   /** Gives the claim an empty volume. */
   async reset(claim: string): Promise<void> {
-    if (!(await readClaimedVolumes(this.#client)).some((volume) => volume.claim === claim))
+    if (!(await this.#replacements.readVolumes(this.#client)).some((volume) => volume.claim === claim))
       throw notFound(`volume for the claim ${claim}`);
     await this.#replacements.request(this.#client, (volume) =>
       volume.claim === claim ? { kind: "empty" } : null,
@@ -243,9 +236,9 @@ export class Volumes implements BackedUpVolumes {
 
   /** Puts a copy that is set aside back into use. For the copy that is in use, it cancels a replacement. */
   async use(copy: string): Promise<void> {
-    const [nodeId, volumes] = [this.#findSetAside(copy), await readClaimedVolumes(this.#client)];
-    if (nodeId === undefined && volumes.some((volume) => volume.copy === copy))
-      return this.#replacements.cancel(copy);
+    const [nodeId, volumes] = [this.#findSetAside(copy), await this.#replacements.readVolumes(this.#client)];
+    const present = volumes.find((volume) => volume.copy === copy);
+    if (nodeId === undefined && present) return this.#replacements.cancel(present);
     if (nodeId === undefined) throw notFound(`copy ${copy} on a reachable box`);
     if (!volumes.some(({ name }) => name === volumeOf(copy))) throw notFound(`claim that ${copy} belongs to`);
     await this.#replacements.request(this.#client, ({ name }) =>
@@ -306,13 +299,12 @@ export class Volumes implements BackedUpVolumes {
 
   get #view(): VolumesView | null {
     const site = this.#options.site();
-    return (
-      site && {
-        ...site,
-        volumes: site.local.storage.volumes.filter(isClaimed),
-        replacements: this.#replacements.all,
-      }
-    );
+    return site && { ...site, volumes: this.#volumes, replacements: this.#replacements.all };
+  }
+
+  get #volumes(): readonly ClaimedVolume[] {
+    const mirrored = this.#options.site()?.local.storage.volumes ?? [];
+    return withSaved(mirrored.filter(isClaimed), this.#replacements.all);
   }
 }
 
