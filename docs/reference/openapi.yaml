@@ -1685,9 +1685,13 @@ paths:
                           anyOf:
                             - $ref: '#/components/schemas/Backup'
                             - type: 'null'
+                        previousCopy:
+                          description: The copy that was in use before. `trivet volume use` brings it back.
+                          type: string
                       required:
                         - claim
                         - backup
+                        - previousCopy
                 required:
                   - backup
                   - previous

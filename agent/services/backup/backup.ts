@@ -85,6 +85,14 @@ export interface BackupDestination {
   readonly signal: AbortSignal;
 }
 
+export interface RestoredVolume {
+  readonly claim: string;
+  /** Null if the claim has no backup, and is left alone. */
+  readonly backup: Backup | null;
+  /** The copy that was in use before the restore. */
+  readonly previousCopy: string;
+}
+
 /** What the site's backups need from the volumes. */
 export interface BackedUpVolumes {
   /** The sources on all boxes, without the volumes whose backups are turned off. */
@@ -92,12 +100,14 @@ export interface BackedUpVolumes {
   /**
    * Asks the boxes to replace volumes with the last backups that arrived at or before `untilMs`, and sets the present copies aside. Takes
    * the volumes of one namespace, or all for null. It reads them from the API server, so it may follow a restore of Kubernetes' objects.
-   * Resolves once the requests are stored, with each claim and its backup. A claim without a backup is left alone.
+   * Resolves once the requests are stored.
    */
   restore(
     backups: readonly Backup[],
     wanted: { readonly namespace: string | null; readonly untilMs: number },
-  ): Promise<readonly { readonly claim: string; readonly backup: Backup | null }[]>;
+  ): Promise<readonly RestoredVolume[]>;
+  /** Call this once none is `pending`. Resolves with the claims that have not got their backup, as the API server has it. */
+  findUnrestored(requested: readonly RestoredVolume[]): Promise<readonly string[]>;
   /** The claims whose volumes are being replaced, each with what it is waiting for. Empty once all are done. */
   readonly pending: readonly { readonly claim: string; readonly state: string }[];
 }

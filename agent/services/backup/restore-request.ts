@@ -1,6 +1,6 @@
 import type { Loaded } from "../../core/datastore/sql-service.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type Backup, DATABASE, formatBackupTime } from "./backup.ts";
+import { type Backup, DATABASE, formatBackupTime, type RestoredVolume } from "./backup.ts";
 
 /** What a restore by time means. The command uses this to warn the person, and the site to do the work. */
 
@@ -19,8 +19,7 @@ export interface Restored extends Loaded {
   readonly backup: Backup | null;
   /** The backup of the database as it was just before, or null if none was made or it cannot be listed. */
   readonly previous: Backup | null;
-  /** A claim without a backup is left alone. */
-  readonly volumes: readonly { readonly claim: string; readonly backup: Backup | null }[];
+  readonly volumes: readonly RestoredVolume[];
 }
 
 /** Returns `untilMs` for a time such as `2027-01-04T03:00:12Z`, or null for any other text. */

@@ -97,7 +97,11 @@ export const BACKUP_OPERATIONS: readonly Operation[] = [
         keys: nullable(integer("The number of etcd keys, or null if they are unchanged.")),
         volumes: list(
           "A claim without a backup is unchanged.",
-          shape("", { claim: text("As `namespace/name`."), backup: nullable(BACKUP) }),
+          shape("", {
+            claim: text("As `namespace/name`."),
+            backup: nullable(BACKUP),
+            previousCopy: text("The copy that was in use before. `trivet volume use` brings it back."),
+          }),
         ),
       }),
     ),

@@ -64,6 +64,20 @@ export class Restore {
     });
   }
 
+  /** Call this once the boxes have finished. Rejects with `conflict` if a person has meanwhile decided otherwise for one of the volumes. */
+  async readBack({ volumes }: Restored): Promise<void> {
+    if (volumes.length === 0) return;
+    const claims = await this.#withVolumes(
+      (found) => found.findUnrestored(volumes),
+      this.#options.scope.signal,
+    );
+    if (claims.length === 0) return;
+    throw new TrivetError(
+      "conflict",
+      `The volume ${claims.join(" with ")} was not restored, because another command has cancelled or changed that. See: trivet volume list`,
+    );
+  }
+
   async #restoreDatabase(backup: Backup, signal: AbortSignal): Promise<Loaded> {
     const { database, kubernetes, keptKeys, report } = this.#options;
     const { parts, keepsPresent } = this.#request;
@@ -152,13 +166,15 @@ export class Restore {
   }
 
   async #restoreVolumes(backups: readonly Backup[], signal: AbortSignal): Promise<Restored["volumes"]> {
-    const { kubernetes, volumes } = this.#options;
-    const { namespace, untilMs } = this.#request;
-    if (kubernetes() === null) return [];
+    if (this.#options.kubernetes() === null) return [];
+    return this.#withVolumes((found) => found.restore(backups, this.#request), signal);
+  }
+
+  #withVolumes<T>(step: (volumes: BackedUpVolumes) => Promise<T>, signal: AbortSignal): Promise<T> {
     return this.#whenKubernetesWorks(async () => {
-      const found = volumes();
+      const found = this.#options.volumes();
       if (found === null) throw new TrivetError("kubernetes-api", "Kubernetes has not started yet.");
-      return found.restore(backups, { namespace, untilMs });
+      return step(found);
     }, signal);
   }
 

@@ -252,7 +252,8 @@ export class SiteBackups implements Service, BackupStore {
       );
     const backUpDatabase = (signal: AbortSignal) => this.#schedule.backUp(this.#database, signal);
     const options = { ...this.#options, store: this, turn: this.#turn, backUpDatabase, report };
-    const restored = await new Restore(options, request).run();
+    const restore = new Restore(options, request);
+    const restored = await restore.run();
     logger.log("info", "Restored from a backup.", { parts: request.parts.join(), id: restored.backup?.id });
     // The last backup of a rebuilt site is empty, and must not stay the last for a day.
     if (restored.backup !== null) await this.#ledger.forget((part) => part === DATABASE);
@@ -263,6 +264,7 @@ export class SiteBackups implements Service, BackupStore {
         claims.includes(claim) ? `${claim}: ${state}` : [],
       ),
     );
+    await restore.readBack(restored);
     return restored;
   }
 

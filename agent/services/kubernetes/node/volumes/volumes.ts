@@ -3,7 +3,13 @@ import type { Settings } from "../../../../core/config/settings.ts";
 import type { Problem } from "../../../../core/status/problems.ts";
 import { pauseAtMost } from "../../../../platform/clock.ts";
 import { TrivetError } from "../../../../platform/trivet-error.ts";
-import type { BackedUpVolumes, Backup, BackupDestination, BackupSource } from "../../../backup/backup.ts";
+import type {
+  BackedUpVolumes,
+  Backup,
+  BackupDestination,
+  BackupSource,
+  RestoredVolume,
+} from "../../../backup/backup.ts";
 import type { Lease } from "../../../failover/lease.ts";
 import { volumeOf } from "../../box-layout.ts";
 import { callHost, type HostResults } from "../../host-client.ts";
@@ -206,16 +212,29 @@ export class Volumes implements BackedUpVolumes {
     backups: readonly Backup[],
     { namespace, untilMs }: Parameters<BackedUpVolumes["restore"]>[1],
   ): ReturnType<BackedUpVolumes["restore"]> {
-    const results: { claim: string; backup: Backup | null }[] = [];
-    await this.#replacements.request(this.#client, ({ claim }) => {
+    const results: RestoredVolume[] = [];
+    await this.#replacements.request(this.#client, ({ claim, copy }) => {
       if (namespace !== null && !claim.startsWith(`${namespace}/`)) return null;
       const isPart = (part: Backup["parts"][number]) => part.claim === claim;
       const backup =
         backups.find(({ arrivedMs, parts }) => arrivedMs <= untilMs && parts.some(isPart)) ?? null;
-      results.push({ claim, backup });
+      results.push({ claim, backup, previousCopy: copy });
       return backup && sourceIn(backup, isPart);
     });
     return results;
+  }
+
+  async findUnrestored(requested: readonly RestoredVolume[]): Promise<readonly string[]> {
+    const volumes = await this.#replacements.readVolumes(this.#client);
+    return requested.flatMap(({ claim, backup, previousCopy }) => {
+      const volume = volumes.find((each) => each.claim === claim);
+      // After a restore of Kubernetes' objects, the site deletes the claims of apps that have been removed since.
+      if (backup === null || volume === undefined) return [];
+      const source = volume.origin?.source;
+      return volume.copy !== previousCopy && source?.kind === "backup" && source.id === backup.id
+        ? []
+        : claim;
+    });
   }
 
   /** The methods below serve `trivet volume`. They throw `kubernetes-api` if this box's API server is not ready, and `not-found`. */
