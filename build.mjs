@@ -136,7 +136,7 @@ const BUNDLE = {
   minify: true,
   format: "esm",
   platform: "node",
-  target: "node20",
+  target: "node26",
   // `mqtt` requires the CommonJS build of `lru-cache` and the agent imports the ES module, which would bundle both.
   alias: { ...NODE_HAS, "lru-cache": "./node_modules/lru-cache/dist/esm/index.js" },
   plugins: [stubs, ...PATCHES, splitByService],

@@ -52,7 +52,7 @@ jobs:
         if: failure()
         run: |
           mkdir -p results
-          sudo tar --create --gzip --file results/smoke.tar.gz --ignore-failed-read .build/output
+          sudo tar --create --gzip --file results/smoke.tar.gz --ignore-failed-read .test-output
           docker exec shop sh -c 'tar --create --gzip /data/node-*/log/*.log' > results/boxes.tar.gz || true
       - if: always()
         uses: actions/upload-artifact@v4

@@ -49,5 +49,5 @@ jobs:
         uses: actions/upload-artifact@v4
         with:
           name: output-${{ strategy.job-index }}
-          path: .build/output
+          path: .test-output
           include-hidden-files: true

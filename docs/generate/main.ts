@@ -21,7 +21,7 @@ export const PAGES: readonly ReferencePage[] = [
   MQTT_PAGE,
 ];
 
-if (process.argv[1] === import.meta.filename) {
+if (import.meta.main) {
   for (const { path, render } of PAGES) {
     mkdirSync(dirname(projectPath(path)), { recursive: true });
     writeFileSync(projectPath(path), render());

@@ -10,7 +10,7 @@ import { listTestFiles } from "../run/tiers.ts";
  */
 
 const prefixes = process.argv.slice(2);
-const options = { env: process.env, timeoutSeconds: 3_600, outputDirectory: projectPath(".build/output") };
+const options = { env: process.env, timeoutSeconds: 3_600, outputDirectory: projectPath(".test-output") };
 // If a file has a long form, the map keeps that, since it comes later.
 const files = [...new Map(listTestFiles().map((file) => [file.path, file])).values()]
   .map((file) => ({ ...file, name: file.name.replace("system/long/", "") }))

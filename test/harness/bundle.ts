@@ -14,10 +14,12 @@ chmodSync(directory, 0o755);
 export const BUNDLE = join(directory, "dist/trivet.mjs");
 cpSync(projectPath("dist"), join(directory, "dist"), { recursive: true });
 
-/** The environment for the program. It lacks the developer's own settings and CAs, which also slow down each start. */
+/** The environment for the program. As on a box, it lacks the developer's own settings and CAs, and the tests' compile cache. */
 export function programEnv(): NodeJS.ProcessEnv {
   return Object.fromEntries(
-    Object.entries(process.env).filter(([name]) => !/^(?:TRIVET_|NODE_EXTRA_CA_CERTS)/.test(name)),
+    Object.entries(process.env).filter(
+      ([name]) => !/^(?:TRIVET_|NODE_EXTRA_CA_CERTS|NODE_COMPILE_CACHE)/.test(name),
+    ),
   );
 }
 

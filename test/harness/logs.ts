@@ -4,7 +4,7 @@ import { projectPath } from "./project.ts";
 
 /** Returns a path for a log that should outlive the test. The runner keeps these logs if the test file fails. */
 export function logPath(name: string): string {
-  const directory = process.env["TEST_LOGS"] ?? projectPath(".build/output/logs");
+  const directory = process.env["TEST_LOGS"] ?? projectPath(".test-output/logs");
   mkdirSync(directory, { recursive: true });
   return join(directory, name);
 }

@@ -1,6 +1,6 @@
 import { join } from "node:path";
 
-/** Returns the path of a file in the checkout. Tests run from `.build/`, which has only the compiled scripts. */
+/** Returns the path of a file in the checkout. */
 export function projectPath(...path: readonly string[]): string {
-  return join(import.meta.dirname, "../../..", ...path);
+  return join(import.meta.dirname, "../..", ...path);
 }

@@ -2,7 +2,7 @@ import type { Page } from "playwright-core";
 import type { Test } from "tap";
 import { projectPath } from "./project.ts";
 
-/** Saves the page in both colour schemes, for a desk and for a phone, in `.build/output/screenshots`. Checks that it never scrolls sideways. */
+/** Saves the page in both colour schemes, for a desk and for a phone, in `.test-output/screenshots`. Checks that it never scrolls sideways. */
 export async function takeScreenshots(t: Test, page: Page, name: string): Promise<void> {
   for (const width of [390, 1_280])
     for (const colorScheme of ["light", "dark"] as const) {
@@ -10,7 +10,7 @@ export async function takeScreenshots(t: Test, page: Page, name: string): Promis
       await page.emulateMedia({ colorScheme });
       const clip = { x: 0, y: 0, width, height: 1_500 };
       await page.screenshot({
-        path: projectPath(".build/output/screenshots", `${name}-${colorScheme}-${width}.png`),
+        path: projectPath(".test-output/screenshots", `${name}-${colorScheme}-${width}.png`),
         fullPage: true,
         clip,
       });

@@ -1,7 +1,8 @@
 import { existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import type { Profiler } from "node:inspector";
-import { createRequire } from "node:module";
+import { createRequire, stripTypeScriptTypes } from "node:module";
 import { dirname, join, relative, resolve } from "node:path";
+import { pathToFileURL } from "node:url";
 import { CoverageReport } from "monocart-coverage-reports";
 import { parseJsonObject } from "../../agent/platform/encoding/codec.ts";
 import { projectPath } from "../harness/project.ts";
@@ -14,8 +15,10 @@ const mergeScripts: (scripts: readonly Script[]) => Script = createRequire(impor
   "@bcoe/v8-coverage",
 ).mergeScriptCovs;
 
-/** Matches the URL of a compiled file of the agent, or of a script in a test's copy of the bundle. */
-const OWN_SCRIPT = /(?<=\/)\.build\/agent\/.*\.js$|(?<=\/trivet-bundle-\w+\/)dist\/.*\.mjs$/;
+/** Matches the URL of a source file of the agent, or of a script in a test's copy of the bundle. */
+const OWN_SCRIPT = new RegExp(
+  `(?<=^${RegExp.escape(pathToFileURL(projectPath()).href)}/)agent/.*\\.ts$|(?<=/trivet-bundle-\\w+/)dist/.*\\.mjs$`,
+);
 const LEAST_COVERED_SHOWN = 15;
 
 /** Measures which lines of `agent/` run in the tests, and in the threads and agents that they start. V8 does the counting. */
@@ -28,7 +31,12 @@ export class Coverage {
     if (file.name.split("/").includes("sim")) return file;
     return {
       ...file,
-      env: { ...file.env, NODE_V8_COVERAGE: projectPath(".build/counts", file.name.replaceAll("/", "-")) },
+      env: {
+        ...file.env,
+        NODE_V8_COVERAGE: projectPath(".test-output/counts", file.name.replaceAll("/", "-")),
+        // V8 counts less precisely in code from the cache.
+        NODE_DISABLE_COMPILE_CACHE: "1",
+      },
     };
   }
 
@@ -49,10 +57,10 @@ export class Coverage {
     rmSync(directory, { recursive: true, maxRetries: 3 });
   }
 
-  /** Writes `.build/coverage/index.html`, and resolves with a summary. Blank lines and comments do not count. */
+  /** Writes `.test-output/coverage/index.html`, and resolves with a summary. Blank lines and comments do not count. */
   async report(): Promise<string> {
     const report = new CoverageReport({
-      outputDir: projectPath(".build/coverage"),
+      outputDir: projectPath(".test-output/coverage"),
       reports: ["v8"],
       logging: "error",
       sourceFilter: (path) => path.startsWith("agent/"),
@@ -75,7 +83,7 @@ export class Coverage {
     return [
       "\nThe files with the most lines that did not run:",
       ...least.map(({ path }) => describe(path)),
-      "Coverage (see .build/coverage/index.html):",
+      "Coverage (see .test-output/coverage/index.html):",
       ...[...folders].sort().map(describe),
     ].join("\n");
   }
@@ -83,6 +91,7 @@ export class Coverage {
 
 /** Reads a script and its source map. The report needs the sources in the map, which the build leaves out. */
 function readScript(path: string) {
+  if (path.endsWith(".ts")) return { source: stripTypeScriptTypes(readFileSync(projectPath(path), "utf8")) };
   const sourceMap = JSON.parse(readFileSync(projectPath(`${path}.map`), "utf8"));
   const paths: string[] = sourceMap.sources.map((source: string) =>
     resolve(projectPath(dirname(path)), source),

@@ -42,7 +42,7 @@ for (const [name, tier] of Object.entries(TIERS)) {
       jobs: jobs ?? tier.jobs,
       timeoutSeconds: tier.timeoutMs / 1_000,
       env,
-      outputDirectory: projectPath(".build/output"),
+      outputDirectory: projectPath(".test-output"),
       isVerbose: name !== "unit",
       onEnded: (file) => coverage?.collect(file),
       print: console.log,
@@ -89,7 +89,7 @@ function mergeFolders(files: readonly TestFile[]): readonly TestFile[] {
   const folderOf = ({ name }: TestFile): string => name.split("/", 2).join("/");
   return [...new Set(files.map(folderOf))].map((name) => {
     const own = files.filter((file) => folderOf(file) === name);
-    const path = projectPath(".build/merged", `${name}.js`);
+    const path = projectPath(".test-output/merged", `${name}.mjs`);
     mkdirSync(dirname(path), { recursive: true });
     writeFileSync(path, mergedSource(own.map((file) => file.path)));
     return { name, path };

@@ -5,7 +5,9 @@ import { dirname, join } from "node:path";
 import { projectPath } from "../harness/project.ts";
 import { parseTap, type TapReport } from "./parse-tap.ts";
 
-const PRELOAD = new URL("./preload.js", import.meta.url).href;
+const PRELOAD = new URL("./preload.ts", import.meta.url).href;
+/** Spares each process and each thread of a store from stripping the types of the same files again. */
+const COMPILE_CACHE = projectPath("node_modules/.cache/compiled");
 /** The time that a file gets after its timeout, to report what it was waiting for. */
 const KILL_AFTER_MS = 5_000;
 
@@ -43,9 +45,10 @@ export async function runFile(file: TestFile, options: FileOptions): Promise<Fil
   // Files, not pipes: an orphan of the test could keep a pipe open for ever.
   const descriptors = [openSync(`${output}.tap`, "w"), openSync(`${output}.stderr`, "w")];
   const startMs = performance.now();
-  const child = spawn(process.execPath, ["--no-addons", "--enable-source-maps", file.path], {
+  const child = spawn(process.execPath, ["--no-addons", file.path], {
     cwd: projectPath(),
     env: {
+      NODE_COMPILE_CACHE: COMPILE_CACHE,
       ...file.env,
       ...env,
       TEST_LOGS: logs,

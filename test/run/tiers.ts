@@ -14,7 +14,7 @@ export interface Tier {
   readonly timeoutMs: number;
 }
 
-const SUFFIX = ".test.js";
+const SUFFIX = ".test.ts";
 /** Tests spend some of their time waiting, so there is one job more than there are cores. Further jobs would only starve the agents. */
 const JOBS = availableParallelism() + 1;
 
@@ -34,14 +34,14 @@ export const TIERS: Readonly<Record<string, Tier>> = {
   },
 };
 
-/** Lists the compiled test files and their long forms. A file is named by its path in `test/`, without the suffix: `unit/smoke`. */
+/** Lists the test files and their long forms. A file is named by its path in `test/`, without the suffix: `unit/smoke`. */
 export function listTestFiles(): readonly TestFile[] {
-  const files = readdirSync(projectPath(".build/test"), { recursive: true, encoding: "utf8" })
+  const files = readdirSync(projectPath("test"), { recursive: true, encoding: "utf8" })
     .filter((path) => path.endsWith(SUFFIX))
     .sort()
     .map((path) => ({
       name: path.slice(0, -SUFFIX.length).replaceAll(sep, "/"),
-      path: projectPath(".build/test", path),
+      path: projectPath("test", path),
     }));
   for (const long of Object.keys(LONG_FORMS))
     if (!files.some(({ name }) => name === long))

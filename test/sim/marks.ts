@@ -5,24 +5,24 @@ import { marksIn } from "./rewrite-source.ts";
 /** The agent code that the simulator runs unmodified: these whole folders, and the listed files of `membership`. */
 const FOLDERS = ["core/raft", "core/log", "core/replica"];
 const FILES = [
-  "cluster-planner.js",
-  "expendable.js",
-  "join.js",
-  "membership-check.js",
-  "membership-controller.js",
-  "open-storage.js",
+  "cluster-planner.ts",
+  "expendable.ts",
+  "join.ts",
+  "membership-check.ts",
+  "membership-controller.ts",
+  "open-storage.ts",
 ];
 /** The simulator's own files that have marks. */
-const OWN = ["model/model-store.js", "model/kv-clients.js", "checks/lease-watch.js"].map((name) =>
+const OWN = ["model/model-store.ts", "model/kv-clients.ts", "checks/lease-watch.ts"].map((name) =>
   join("..", "test", "sim", name),
 );
 
-/** The names of all marks in those files. `root` holds the compiled agent. */
+/** The names of all marks in those files. `root` is the checkout. */
 export function listMarks(root: string): readonly string[] {
   const agent = join(root, "agent");
   const filesIn = (folder: string): readonly string[] =>
     readdirSync(join(agent, folder), { recursive: true, encoding: "utf8" })
-      .filter((name) => name.endsWith(".js"))
+      .filter((name) => name.endsWith(".ts"))
       .sort()
       .map((name) => join(folder, name));
   const ofMembership = filesIn("core/membership").filter((path) => FILES.includes(basename(path)));

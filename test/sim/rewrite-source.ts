@@ -17,7 +17,7 @@ export function rewriteSource(text: string, edits: readonly Edit[]): string {
 }
 
 function plant(text: string, { file, find, replace }: Edit): string {
-  const words = find.split(/\s+/).map((word) => word.replace(/[.*+?^${}()|[\]\\]/g, "\\$&"));
+  const words = find.split(/\s+/).map((word) => RegExp.escape(word));
   const [before, after, ...more] = text.split(new RegExp(words.join("\\s+")));
   if (before === undefined || after === undefined || more.length > 0) {
     const count = after === undefined ? 0 : more.length + 1;

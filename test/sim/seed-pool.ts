@@ -12,9 +12,9 @@ export class SeedPool {
   constructor(options: { readonly jobs: number; readonly mutation: string | null }) {
     const { mutation } = options;
     const env = mutation === null ? process.env : { ...process.env, TRIVET_SIM_MUTATION: mutation };
-    const execArgv = ["--import", pathToFileURL(join(HERE, "rewrite-sources.js")).href];
+    const execArgv = ["--import", pathToFileURL(join(HERE, "rewrite-sources.ts")).href];
     this.#children = Array.from({ length: options.jobs }, () =>
-      fork(join(HERE, "child.js"), { env, execArgv }),
+      fork(join(HERE, "child.ts"), { env, execArgv }),
     );
   }
 

@@ -26,7 +26,7 @@ import { reportTime } from "../../harness/time-goal.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { attacksOn } from "./broker-attacks.ts";
 
-const ATTACKER = join(import.meta.dirname, "attacker.js");
+const ATTACKER = join(import.meta.dirname, "attacker.ts");
 const CLUSTER = "attacked";
 /** An attack lasts at least this long, and until each node has acknowledged `WRITES` writes. */
 const ATTACK_MS = parameter("ATTACK_MS", 1_500);

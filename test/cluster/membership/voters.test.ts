@@ -77,7 +77,7 @@ t.test("a site keeps three voters until a person decides otherwise", async (t) =
 });
 
 t.test("a standby that starts slowly keeps its replica", async (t) => {
-  const program = ["--import", join(import.meta.dirname, "slow-start.js"), BUNDLE, "agent"];
+  const program = ["--import", join(import.meta.dirname, "slow-start.ts"), BUNDLE, "agent"];
   const [voter, standby] = await openSite(t, { program });
   standby.start();
   const before = await standby.untilStatus("it has a replica", ({ raft }) => raft.appliedIndex > 0);

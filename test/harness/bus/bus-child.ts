@@ -1,6 +1,6 @@
 import { nodeIdOf, openBus } from "./bus-fixture.ts";
 
-/** A node for tests to kill: `node bus-child.js DIGIT EPOCH SEED...` prints its broker's URL. */
+/** A node for tests to kill: `node bus-child.ts DIGIT EPOCH SEED...` prints its broker's URL. */
 const [digit = "f", epoch = "1", ...seeds] = process.argv.slice(2);
 const bus = await openBus(digit, { epoch: Number(epoch), seeds });
 bus.handle("echo", (_from, body) => body);

@@ -309,7 +309,7 @@ export class ChildNode {
   readonly brokerUrl: string;
 
   static async start(digit: string, epoch: number, seeds: readonly string[]): Promise<ChildNode> {
-    const script = join(import.meta.dirname, "bus-child.js");
+    const script = join(import.meta.dirname, "bus-child.ts");
     const child = spawn(process.execPath, [script, digit, String(epoch), ...seeds], {
       stdio: ["ignore", "pipe", "inherit"],
     });

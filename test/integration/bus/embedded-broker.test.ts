@@ -308,7 +308,7 @@ t.test("the broker tells a client which node it belongs to", async (t) => {
 });
 
 t.test("close() leaves no handle open: a process that has done its work exits by itself", async (t) => {
-  const child = spawn(process.execPath, [join(import.meta.dirname, "bus-exit-child.js")], {
+  const child = spawn(process.execPath, [join(import.meta.dirname, "bus-exit-child.ts")], {
     stdio: ["ignore", "ignore", "inherit"],
     timeout: DEADLINE_MS,
   });

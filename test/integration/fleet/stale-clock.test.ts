@@ -9,7 +9,7 @@ import { AUTHORITY, issue, SERVER } from "./certificates.ts";
 
 /** Connects to a port on loopback, and prints "trusted" or the reason not to. */
 const CLIENT = `
-  import { TlsClient } from "${new URL("../../../agent/core/tls/tls-client.js", import.meta.url)}";
+  import { TlsClient } from "${new URL("../../../agent/core/tls/tls-client.ts", import.meta.url)}";
   const { PORT, ROOT } = process.env;
   const socket = new TlsClient({ certificate: null, siteAuthorities: ROOT }).connect({ host: "127.0.0.1", port: Number(PORT) });
   socket.on("error", ({ message }) => console.log(message));

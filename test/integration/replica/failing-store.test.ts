@@ -9,7 +9,7 @@ import { DEADLINE_MS, until } from "../../harness/until.ts";
 /** Clients do not notice a failure of the leader's store as long as another node can serve their request. */
 
 const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
-const faultyWorker = new URL("../../harness/store/faulty-worker.js", import.meta.url);
+const faultyWorker = new URL("../../harness/store/faulty-worker.ts", import.meta.url);
 
 /** Too large for the page cache, so its dry run writes to the disk. */
 const LARGE = "INSERT INTO t (a, b) VALUES (10, zeroblob(9000000))";

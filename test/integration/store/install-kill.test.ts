@@ -9,7 +9,7 @@ import { parameter } from "../../harness/parameter.ts";
 import { readSnapshot } from "../../harness/store/copy-snapshot.ts";
 import { entry, StoreNode } from "../../harness/store/store-node.ts";
 
-const script = fileURLToPath(new URL("./install-child.js", import.meta.url));
+const script = fileURLToPath(new URL("./install-child.ts", import.meta.url));
 /** `install-crash.test.ts` covers every call, so only the long form kills the process at each one. */
 const STEP = parameter("STEP", 4);
 

@@ -23,7 +23,7 @@ import { DEADLINE_MS } from "../../harness/until.ts";
 import { addsRow, crashEntry } from "./crash-log.ts";
 import { listObjects } from "./read-objects.ts";
 
-const faultyWorker = new URL("../../harness/store/faulty-worker.js", import.meta.url);
+const faultyWorker = new URL("../../harness/store/faulty-worker.ts", import.meta.url);
 const COUNT = "SELECT count(*) FROM t";
 
 t.test("query deadlines", async (t) => {
@@ -337,7 +337,7 @@ t.test("a worker whose memory has grown a lot is replaced once it is idle, but n
 t.test("after a kill at any point, every entry is applied exactly once", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-store-"));
   t.teardown(() => rm(directory, { recursive: true }));
-  const script = fileURLToPath(new URL("./crash-child.js", import.meta.url));
+  const script = fileURLToPath(new URL("./crash-child.ts", import.meta.url));
   let acknowledged = 0;
   // The child's pattern of batches and checkpoints repeats after 16. Each round kills it at a different point in that pattern.
   for (let round = 0; round < 8; round += 1) {

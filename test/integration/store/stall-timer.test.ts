@@ -13,7 +13,7 @@ import { runQuery } from "../../harness/store/query.ts";
 import { ENDLESS, entry, logOf, StoreNode, statement } from "../../harness/store/store-node.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-const faultyWorker = new URL("../../harness/store/faulty-worker.js", import.meta.url);
+const faultyWorker = new URL("../../harness/store/faulty-worker.ts", import.meta.url);
 
 t.test("StallTimer counts from the first request or the last response", async (t) => {
   const clock = new ManualClock();

@@ -435,7 +435,7 @@ t.test("a restore ends the snapshot that reads the old file", async (t) => {
 t.test("a restore that is killed at any sync or rename is repeated from the log", async (t) => {
   const path = await temporaryPath(t);
   await (await createEverything(t)).store.backUp(path, DATABASE);
-  const node = await StoreNode.create({ workerUrl: new URL("./copying-worker.js", import.meta.url) });
+  const node = await StoreNode.create({ workerUrl: new URL("./copying-worker.ts", import.meta.url) });
   t.teardown(() => node.remove());
   const id = node.store.applied.index + 1;
   await node.applyNext(sessionEntry);

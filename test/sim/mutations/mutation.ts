@@ -1,8 +1,8 @@
-/** One replacement in the agent's compiled code. */
+/** One replacement in the agent's code. */
 export interface Edit {
   /** The path relative to agent/, such as "core/raft/core.ts". */
   readonly file: string;
-  /** Must occur exactly once in the compiled file, ignoring white space. */
+  /** Must occur exactly once in the file, ignoring white space. */
   readonly find: string;
   /** Never empty: an `if` without braces would take the next statement as its body. */
   readonly replace: string;

@@ -129,7 +129,7 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
   {
     name: "ask for votes before the own one is durable",
     file: "core/raft/campaign.ts",
-    find: "core.outbox.sendAfterHardState(to === core.id",
+    find: "core.outbox.sendAfterHardState( to === core.id",
     replace: "core.outbox.send(to === core.id",
     also: [NO_TERM_LEAPS],
     seeds: 4000,

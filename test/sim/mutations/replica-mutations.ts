@@ -48,8 +48,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "answer a proposal by its index alone",
     file: "core/replica/member/proposals.ts",
-    find: "function keyOf(index, term) { return",
-    replace: "function keyOf(index, term) { return String(index); return",
+    find: "function keyOf(index: number, term: number): string { return",
+    replace: "function keyOf(index: number, term: number): string { return String(index); return",
     seeds: 50,
   },
   {
@@ -233,7 +233,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a quarantined replica keeps serving",
     file: "core/replica/snapshot/replica-state.ts",
-    find: 'if (fault === null) return; throw new TrivetError("not-serving",',
+    find: 'if (fault === null) return; throw new TrivetError( "not-serving",',
     replace: 'return; throw new TrivetError("not-serving",',
     seeds: 300,
   },

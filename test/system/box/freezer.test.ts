@@ -4,7 +4,7 @@ import { promisify } from "node:util";
 import { t } from "tap";
 import { needRoot } from "../../harness/programs.ts";
 
-const FREEZER = new URL("../../../agent/privileged/kubernetes-host/volumes/freezer.js", import.meta.url);
+const FREEZER = new URL("../../../agent/privileged/kubernetes-host/volumes/freezer.ts", import.meta.url);
 
 /**
  * The simulated boxes have cgroup v1 and no systemd, unlike a real one. So this script sets up a pod as the kubelet does on cgroup v2 under

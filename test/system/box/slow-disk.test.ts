@@ -11,7 +11,7 @@ const START_DEADLINE_MS = 180_000;
 const SWAP_DEADLINE_MS = 900_000;
 const WRITE_EVERY_MS = 500;
 
-const PROGRAM = ["--import", fileURLToPath(new URL("slow-sync.js", import.meta.url)), BUNDLE, "agent"];
+const PROGRAM = ["--import", fileURLToPath(new URL("slow-sync.ts", import.meta.url)), BUNDLE, "agent"];
 
 t.test("a voter whose disk becomes slow gives its vote to a better box", async (t) => {
   const agents = await plugIn(t, 4, { program: PROGRAM });

@@ -5,7 +5,7 @@ import type { AgentPlace, PlaceAnswer, PlaceRequest } from "../../harness/agent-
 import type { HostAnswer, HostRequest } from "./host-client-child.ts";
 import type { VirtualHost } from "./virtual-network.ts";
 
-const CHILD = fileURLToPath(new URL("./host-client-child.js", import.meta.url));
+const CHILD = fileURLToPath(new URL("./host-client-child.ts", import.meta.url));
 
 interface Waiting {
   resolve(answer: PlaceAnswer): void;

@@ -11,7 +11,7 @@ import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import type { Order, OrderAnswer } from "./member-orders.ts";
 
-const CHILD = fileURLToPath(new URL("./member-child.js", import.meta.url));
+const CHILD = fileURLToPath(new URL("./member-child.ts", import.meta.url));
 const CLUSTER_ID = "5eed".repeat(8);
 
 /** A cluster of real processes whose membership the test controls. The last one starts as a learner, and all others as voters. */

@@ -8,7 +8,7 @@ import { DEADLINE_MS } from "../../harness/until.ts";
 
 const ENDLESS_TEST = `
   import { t } from "tap";
-  import { VirtualNetwork } from "${new URL("./virtual-network.js", import.meta.url)}";
+  import { VirtualNetwork } from "${new URL("./virtual-network.ts", import.meta.url)}";
   t.test("never ends", async () => {
     console.error((await VirtualNetwork.create(1)).hosts[0].namespace);
     await new Promise(() => setInterval(() => {}, 1_000));

@@ -65,7 +65,7 @@ function openerOf(path: string): string {
     "core/membership/data/data-directory",
     "platform/random",
     "platform/clock",
-  ].map((name) => JSON.stringify(new URL(`../../../agent/${name}.js`, import.meta.url)));
+  ].map((name) => JSON.stringify(new URL(`../../../agent/${name}.ts`, import.meta.url)));
   return `Promise.all([import(${data}), import(${random}), import(${clock})]).then(([d, r, c]) =>
     d.DataDirectory.open(${JSON.stringify(path)}, r.systemRandom, c.systemClock))`;
 }

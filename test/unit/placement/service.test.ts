@@ -22,7 +22,7 @@ import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 
 const DAY_MS = 86_400_000;
-const CHILD = fileURLToPath(new URL("./service-child.js", import.meta.url));
+const CHILD = fileURLToPath(new URL("./service-child.ts", import.meta.url));
 
 t.test("UptimeRecord distinguishes a kill -9 from a clean stop", async (t) => {
   const path = await mkdtemp(join(tmpdir(), "trivet-test-"));

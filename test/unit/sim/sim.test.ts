@@ -46,10 +46,10 @@ t.test("rewriteSource() turns marks into calls and plants the bug", (t) => {
 });
 
 t.test("every mutation finds its place in the agent, once", (t) => {
-  const root = projectPath(".build/agent");
+  const root = projectPath("agent");
   for (const mutation of MUTATIONS) {
     for (const edit of editsOf(mutation)) {
-      const text = readFileSync(join(root, edit.file.replace(/\.ts$/, ".js")), "utf8");
+      const text = readFileSync(join(root, edit.file), "utf8");
       t.not(rewriteSource(text, [edit]), rewriteSource(text, []), mutation.name);
       t.not(edit.replace, "", `${mutation.name}: an "if" without braces would take the next statement`);
     }

@@ -5,7 +5,7 @@ import type { CommandResult, SqlStatement } from "../../../agent/core/store/data
 import { checkStatement } from "../../../agent/core/store/sql/sql-check.ts";
 import { applyAll, entry, StoreNode, statement } from "../../harness/store/store-node.ts";
 
-const countingWorker = new URL("../../harness/store/faulty-worker.js", import.meta.url);
+const countingWorker = new URL("../../harness/store/faulty-worker.ts", import.meta.url);
 
 /** With this schema, an INSERT into `full` without an explicit rowid would make SQLite roll back the whole transaction. */
 const EXHAUSTED = [

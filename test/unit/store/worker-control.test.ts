@@ -8,7 +8,7 @@ import {
   WorkerControl,
 } from "../../../agent/core/store/worker/worker-control.ts";
 
-const CONTROL_URL = new URL("../../../agent/core/store/worker/worker-control.js", import.meta.url);
+const CONTROL_URL = new URL("../../../agent/core/store/worker/worker-control.ts", import.meta.url);
 
 /** Starts a thread that has sent 10 bytes and waits until at most 9 are in flight. It then reports how many are. */
 function startWaiting(control: WorkerControl): Worker {

@@ -1,4 +1,4 @@
-/** The part of the WebAssembly JavaScript interface used here; neither `es2023` nor `@types/node` declares it. */
+/** The part of the WebAssembly JavaScript interface used here; neither `esnext` nor `@types/node` declares it. */
 declare namespace WebAssembly {
   class Memory {
     readonly buffer: ArrayBuffer;
