@@ -19,7 +19,9 @@ const SERVER_DIR = "configs/server";
 const PAGE_DIR = "agent/dashboard";
 const PAGE_BYTES_MAX = 60_000;
 const WASM = "node_modules/node-sqlite3-wasm/dist/node-sqlite3-wasm.wasm";
-const [MAIN, AGENT] = ["agent/main.ts", "agent/agent.ts"];
+const LAUNCHER = "agent/launch.ts";
+const MAIN = "agent/main.ts";
+const AGENT = "agent/agent.ts";
 /** The files that import an optional part of the agent on demand. */
 const SERVICE_LOADERS = /(?:services?|discovery)\.ts$/;
 /** Each of these runs in a thread or a process of its own, and is one file. */
@@ -146,7 +148,7 @@ const BUNDLE = {
   metafile: true,
   logLevel: "warning",
 };
-const { metafile } = await build({ ...BUNDLE, entryPoints: { trivet: MAIN }, splitting: true });
+const { metafile } = await build({ ...BUNDLE, entryPoints: { trivet: LAUNCHER }, splitting: true });
 const programs = await build({ ...BUNDLE, entryPoints: PROGRAMS });
 
 const pages = [
@@ -260,7 +262,7 @@ async function checkSize() {
   const loaded = new Set(["trivet.mjs", "store-worker.mjs"].map((name) => `${OUT_DIR}/${name}`));
   for (const path of loaded) {
     for (const each of metafile.outputs[path]?.imports ?? [])
-      if (each.kind === "import-statement" || metafile.outputs[each.path]?.entryPoint === AGENT)
+      if (each.kind === "import-statement" || [MAIN, AGENT].includes(metafile.outputs[each.path]?.entryPoint))
         loaded.add(each.path);
   }
   let [loadedBytes, packedBytes] = [0, 0];

@@ -1,4 +1,3 @@
-#!/usr/bin/env node
 import {
   assertKnownCommand,
   EXIT_CODE,

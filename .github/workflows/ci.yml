@@ -17,13 +17,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The container's Node 20, which Debian 13 ships, and conda-forge's Node 24.
-        node: ["", "24"]
         shard: [1/3, 2/3, 3/3]
     # .ci/run installs Debian's packages, and only as root. The tests create network namespaces (--privileged), and wait for orphaned
     # processes to disappear (--init).
     container:
-      image: node:20-bookworm
+      image: node:26-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
@@ -34,7 +32,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run ${{ matrix.node }} --shard ${{ matrix.shard }}
+      - run: .ci/run --shard ${{ matrix.shard }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:

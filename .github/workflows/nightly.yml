@@ -31,7 +31,7 @@ jobs:
       matrix:
         folder: ${{ fromJSON(needs.list.outputs.folders) }}
     container:
-      image: node:20-bookworm
+      image: node:26-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

@@ -49,7 +49,7 @@ jobs:
     timeout-minutes: 90
     permissions:
       contents: read
-    container: node:20-bookworm
+    container: node:26-bookworm
     steps:
       - uses: actions/checkout@v4
         with:

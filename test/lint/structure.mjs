@@ -12,6 +12,7 @@ const LEVELS = [
   "head-office",
   "commands.ts",
   "main.ts",
+  "launch.ts",
 ];
 
 /**
