@@ -179,13 +179,13 @@ export const EXAMPLE_REPORT = `{
   "problems": [],
   "nodes": 3,
   "boxes": [
-    {"id": "256deb58c1e04f7a93d2b60871ac45fe", "name": "n1", "isVoter": true, "agent": "0.1.0"},
-    {"id": "78c3ba340d9e41b6a5f7c2e8913b60d4", "name": "n2", "isVoter": true, "agent": "0.1.0"},
-    {"id": "ead5997e62b84c0f8a17d3e95c40b2a1", "name": "n3", "isVoter": true, "agent": "0.1.0"}
+    {"id": "256deb58c1e04f7a93d2b60871ac45fe", "name": "n1", "isVoter": true, "agent": "0.2.0"},
+    {"id": "78c3ba340d9e41b6a5f7c2e8913b60d4", "name": "n2", "isVoter": true, "agent": "0.2.0"},
+    {"id": "ead5997e62b84c0f8a17d3e95c40b2a1", "name": "n3", "isVoter": true, "agent": "0.2.0"}
   ],
   "voters": 3,
   "tolerates": 1,
-  "agent": "0.1.0",
+  "agent": "0.2.0",
   "software": {},
   "architectures": ["arm64"],
   "failed": 0

@@ -2,7 +2,7 @@
 openapi: 3.1.0
 info:
   title: Trivet's HTTP API
-  version: 0.1.0
+  version: 0.2.0
   description: >-
     Every agent serves this API. `x-role` is the lowest role that may use an operation. [HTTP API](http.md) explains the roles and the
     conventions.

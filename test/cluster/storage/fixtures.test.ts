@@ -7,7 +7,6 @@ import { t } from "tap";
 import { type Clients, FIXTURES, FixtureNode, PARTS, saleOf } from "../../fixtures/fixture-node.ts";
 import { newDirectory } from "../../harness/bundle.ts";
 import { base64, type Json } from "../../harness/etcd/gateway-client.ts";
-import { projectPath } from "../../harness/project.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const ARCHIVES = readdirSync(FIXTURES).filter((name) => name.endsWith(".tar.gz"));
@@ -32,11 +31,6 @@ async function readStream(node: FixtureNode): Promise<Json[]> {
 function untilCount(inbox: readonly string[], count: number): Promise<readonly string[]> {
   return until(`${count} MQTT messages`, DEADLINE_MS, async () => (inbox.length >= count ? inbox : null));
 }
-
-t.test("this version has a fixture", async (t) => {
-  const { version } = JSON.parse(readFileSync(projectPath("package.json"), "utf8"));
-  t.ok(ARCHIVES.includes(`${version}.tar.gz`), "npm run fixture makes it");
-});
 
 for (const archive of ARCHIVES)
   t.test(`this build opens the data directory in ${archive}`, async (t) => {

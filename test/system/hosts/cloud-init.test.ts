@@ -21,7 +21,7 @@ t.test("a card with Debian 13 and cloud-init", async (t) => {
   t.teardown(() => machines.end());
   const [member, box] = machines.hosts as [DebianHost, DebianHost];
   await member.boot();
-  await member.put(`${release}/trivet_0.1.0_all.deb`, "root/trivet.deb");
+  await member.put(`${release}/trivet_0.2.0_all.deb`, "root/trivet.deb");
   await member.write("etc/credstore/trivet-key", (await runTrivet(["key", "create"])).stdout);
   await sh(
     member,

@@ -47,7 +47,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
   // This is what the tutorial asks its reader to have.
   await office.download(...SERVER_PACKAGES, "curl", "skopeo");
   await office.boot();
-  await office.put(join(await buildRelease(), "trivet_0.1.0_all.deb"), "root/trivet.deb");
+  await office.put(join(await buildRelease(), "trivet_0.2.0_all.deb"), "root/trivet.deb");
   await office.run(
     "sh",
     "-ec",
