@@ -79,7 +79,7 @@ spec:
             matchLabels: { app: till }
       containers:
         - name: till
-          image: node:24-alpine
+          image: node:26-alpine
           command: [node, /program/till.mjs]
           env:
             - { name: FOOTER, value: "Thank you!" }

@@ -1,10 +1,10 @@
 # The model and its runtime are WebAssembly and data, so they are installed once for all architectures.
-FROM --platform=$BUILDPLATFORM node:24-slim AS packages
+FROM --platform=$BUILDPLATFORM node:26-slim AS packages
 WORKDIR /app
 COPY package.json package-lock.json ./
 RUN npm ci --ignore-scripts
 
-FROM node:24-slim
+FROM node:26-slim
 COPY --from=packages /app /app
 # This comes last, so that a change of the program is a layer of a few kilobytes.
 COPY read.mjs /app/
