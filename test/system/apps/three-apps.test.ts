@@ -26,7 +26,7 @@ t.test("two teams and the operator deploy three unlike apps at once", async (t) 
 
   await step("all three run", async (t) => {
     await cp(projectPath("examples/till.yaml"), tillTeam.path("till/till.yaml"));
-    writeNodeImage(tillTeam.path("node.tar"), "node:24-alpine");
+    writeNodeImage(tillTeam.path("node.tar"), "node:26-alpine");
     const deployMenu = await prepareMenu(t, menuTeam);
     await writeFile(menuTeam.path("secret.yaml"), `password: ${await seal(menuTeam, "menu", "hunter2")}`);
     await cp(projectPath("examples/label-reader"), office.path("label-reader"), { recursive: true });

@@ -160,9 +160,9 @@ export class Scene {
   /** Installs `examples/till.yaml`. Only `box` is given its image. */
   async openTill(box: Box): Promise<void> {
     const image = join(this.shop.directory, "node.tar");
-    writeNodeImage(image, "node:24-alpine");
+    writeNodeImage(image, "node:26-alpine");
     await box.trivet("image", "import", image);
-    for (const each of this.shop.boxes) await each.untilImage("node:24-alpine");
+    for (const each of this.shop.boxes) await each.untilImage("node:26-alpine");
     await box.kubectl(
       `create secret generic trivet-access-writer --from-literal=token=${await box.trivet("token", "create", "till", "--role", "writer")}`,
     );

@@ -151,7 +151,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
     await Promise.all([1, 2, 3].map((nth) => plugIn(machines, box(nth))));
     await untilShown("trivet fleet status", /^0421 +ok +applied +- +- +3 /m);
     await cp(projectPath("examples/till.yaml"), join(home, "till.yaml"));
-    writeNodeImage(join(home, "till.tar"), "node:24-alpine");
+    writeNodeImage(join(home, "till.tar"), "node:26-alpine");
     await type("trivet fleet publish");
     await type("trivet app deploy till.yaml till.tar --namespace default --soak 0s");
     await customer.buy();

@@ -33,7 +33,7 @@ const WAIT_MS = 900_000;
 const POLL_MS = 5_000;
 const SHELL = `cd /${FLEET}; sudo() { "$@"; }`;
 /** Docker Hub cannot be reached here, so the till's image is made from this machine's Node. */
-const SKOPEO = `#!/bin/bash\nexec /usr/bin/skopeo "\${@/#docker:*node:24-alpine/docker-archive:/root/node.tar}"\n`;
+const SKOPEO = `#!/bin/bash\nexec /usr/bin/skopeo "\${@/#docker:*node:26-alpine/docker-archive:/root/node.tar}"\n`;
 
 t.test("the tutorial leads from blank cards to a running app", async (t) => {
   const card = new Card((await buildImage()).image);
@@ -55,7 +55,7 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
   );
   await appendFile(office.pathOf("etc/hosts"), `${office.place.address} ${OFFICE}\n`);
   await writeFile(office.pathOf("usr/local/bin/skopeo"), SKOPEO, { mode: 0o755 });
-  writeNodeImage(office.pathOf("root/node.tar"), "node:24-alpine");
+  writeNodeImage(office.pathOf("root/node.tar"), "node:26-alpine");
 
   const typed = new Set<string>();
   /** Runs the tutorial's command that contains `words`, changed by `edit`. Resolves with its output. */

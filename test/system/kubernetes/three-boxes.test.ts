@@ -214,14 +214,14 @@ t.test("three boxes with Kubernetes", async (t) => {
 
   await step("the till in examples/ writes to Trivet's SQL, and a pod calls the API", async (t) => {
     const image = join(shop.directory, "node.tar");
-    writeNodeImage(image, "node:24-alpine");
+    writeNodeImage(image, "node:26-alpine");
     t.equal(await one.trivet("image", "import", image), "Imported node.tar on this box.");
     const token = await one.trivet("token", "create", "till", "--role", "writer");
     await one.kubectl(`create secret generic trivet-access-writer --from-literal=token=${token}`);
     await one.apply(TILL);
     const asker = podSpecOf(
       "",
-      { image: "node:24-alpine", command: ["node", "-e", ASK_API] },
+      { image: "node:26-alpine", command: ["node", "-e", ASK_API] },
       { nodeName: "shop-1" },
     );
     await one.apply(listOf(podOf("asker", asker, { labels: { app: "asker" } })));
