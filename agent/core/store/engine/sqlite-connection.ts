@@ -1,11 +1,10 @@
 import { SQLITE_OK, SqliteError } from "../data/statement-error.ts";
 import type { SqlValue } from "../data/types.ts";
 import { PreparedStatement } from "./prepared-statement.ts";
-import { copyTextIn, readText, type SqliteWasm } from "./sqlite-wasm.ts";
+import { copyTextIn, OPEN_READWRITE, readText, type SqliteWasm } from "./sqlite-wasm.ts";
 
 /** Flags for `sqlite3_open_v2`, from sqlite3.h. `OPEN_EXRESCODE` enables extended result codes. */
 const OPEN_READONLY = 0x1;
-const OPEN_READWRITE = 0x2;
 const OPEN_CREATE = 0x4;
 const OPEN_URI = 0x40;
 const OPEN_EXRESCODE = 0x02000000;

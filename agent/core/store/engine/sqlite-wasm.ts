@@ -67,6 +67,18 @@ export interface SqliteWasm {
 }
 
 /**
+ * Emscripten's minified names for the functions that we call or replace behind the package's back. They shift between its releases, so
+ * each is tested when SQLite loads. Look them up in `assignWasmExports` and `wasmImports` in the package's JavaScript.
+ */
+const MINIFIED = {
+  stackRestore: "ta",
+  stackAlloc: "ua",
+  stackGetCurrent: "va",
+  importModule: "a",
+  localtime: "o",
+} as const;
+
+/**
  * Loads SQLite into this thread. Call this once per thread, before anything else imports `node-sqlite3-wasm`. That package does not expose
  * its memory and stack, so this function obtains them by intercepting the `WebAssembly.Instance` constructor.
  */
@@ -75,9 +87,9 @@ export async function loadSqliteWasm(): Promise<SqliteWasm> {
   let exports: Readonly<Record<string, unknown>> = {};
   WebAssembly.Instance = class extends Instance {
     constructor(...[module, imports]: ConstructorParameters<typeof Instance>) {
-      // `o` is emscripten's short name for `_localtime_js(time, tm)`.
-      const o = (timeS: bigint, tm: number) => writeLocalTime(wasm, Number(timeS), tm);
-      super(module, { a: { ...imports?.["a"], o } });
+      const localtime = (timeS: bigint, tm: number) => writeLocalTime(wasm, Number(timeS), tm);
+      const functions = { ...imports?.[MINIFIED.importModule], [MINIFIED.localtime]: localtime };
+      super(module, { [MINIFIED.importModule]: functions });
       exports = this.exports;
     }
   };
@@ -112,6 +124,7 @@ export async function loadSqliteWasm(): Promise<SqliteWasm> {
     writes: countDiskWrites(),
     timeZone: UTC,
   };
+  requireOwnLocalTime(wasm);
   return wasm;
 }
 
@@ -159,6 +172,32 @@ function writeLocalTime({ timeZone, memory }: SqliteWasm, timeS: number, tm: num
   for (const [nth, field] of [...time, ...date].entries()) memory().writeInt32LE(field, tm + 4 * nth);
   return 0;
 }
+
+/** No real zone has this offset, so the process's own zone cannot pass the test. */
+const PROBE_OFFSET_S = 4_321;
+
+/** Verifies that `localtime` reaches `writeLocalTime`. Otherwise each replica would silently use the zone of its own process. */
+function requireOwnLocalTime(wasm: SqliteWasm): void {
+  const { api, memory } = wasm;
+  const out = requirePointer(api._malloc(4));
+  const path = copyTextIn(wasm, ":memory:");
+  const sql = copyTextIn(wasm, "SELECT unixepoch(0, 'unixepoch', 'localtime')");
+  api._sqlite3_open_v2(path, out, OPEN_READWRITE, 0);
+  const db = memory().readInt32LE(out);
+  api._sqlite3_prepare_v2(db, sql, -1, out, 0);
+  const statement = memory().readInt32LE(out);
+  wasm.timeZone = { ...UTC, offsets: [[0, PROBE_OFFSET_S]] };
+  api._sqlite3_step(statement);
+  wasm.timeZone = UTC;
+  const offsetS = Number(api._sqlite3_column_int64(statement, 0));
+  api._sqlite3_finalize(statement);
+  api._sqlite3_close_v2(db);
+  for (const pointer of [out, path, sql]) api._free(pointer);
+  invariant(offsetS === PROBE_OFFSET_S, "node-sqlite3-wasm imports local time by another name in this build");
+}
+
+/** A flag for `sqlite3_open_v2`, from sqlite3.h. */
+export const OPEN_READWRITE = 0x2;
 
 const WASM_PAGE_BYTES = 64 * 1024;
 
@@ -211,13 +250,12 @@ const STACK_ALIGNMENT = 16;
 /**
  * Gives the module a larger C stack. The build's own stack is 64 KiB and has no guard, so a few hundred nested calls in one statement
  * (`abs(abs(...` or deeply nested views) overflow into SQLite's data. That would corrupt every replica at once.
- * The stack is ordinary memory, so it can be moved while it is empty. Emscripten minifies the names in `exports`, so first verify that
- * `ua`, `va` and `wa` really are the stack functions.
+ * The stack is ordinary memory, so it can be moved while it is empty. First verify that the minified names really are the stack functions.
  */
 function enlargeStack(exports: Readonly<Record<string, unknown>>, malloc: (size: number) => number): void {
-  const setPointer = requireFunction(exports, "ua");
-  const allocate = requireFunction(exports, "va");
-  const getPointer = requireFunction(exports, "wa");
+  const setPointer = requireFunction(exports, MINIFIED.stackRestore);
+  const allocate = requireFunction(exports, MINIFIED.stackAlloc);
+  const getPointer = requireFunction(exports, MINIFIED.stackGetCurrent);
   const before = getPointer();
   const isStack =
     typeof before === "number" &&
