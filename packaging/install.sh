@@ -68,6 +68,8 @@ check_system() {
     "debian 12" | "debian 13" | "ubuntu 24.04") ;;
     *) refuse "$(. /etc/os-release && echo "$PRETTY_NAME") is not supported. Use Debian 12 or 13, the 64-bit Raspberry Pi OS, or Ubuntu 24.04." ;;
     esac
+    matches "$(dpkg --print-architecture)" 'amd64|arm64' ||
+        refuse "This system is for $(dpkg --print-architecture), but Trivet needs arm64 or amd64. Install a 64-bit system."
     [ -d /run/systemd/system ] || refuse "Trivet needs systemd, which is not running here."
     command -v openssl >/dev/null || refuse "This script needs openssl to verify the release. Run apt install openssl."
     [ -z "$wants_kubernetes" ] || [ -d /sys/fs/cgroup/memory ] || grep -qsw memory /sys/fs/cgroup/cgroup.controllers ||
@@ -94,11 +96,6 @@ check_credentials() {
         refuse "This box already has another site file. To replace the site's credentials, run trivet site join FILE."
     ! conflicts "$key" trivet-key ||
         refuse "This box already has another cluster key. To keep that one, omit --key. To start afresh, run apt purge trivet, which deletes its data, and remove /etc/credstore/trivet-key."
-}
-
-has_recent_node() {
-    node_version=$(LC_ALL=C apt-cache policy nodejs | sed -n 's/^ *Candidate: \([0-9]\)/\1/p')
-    dpkg --compare-versions "${node_version:-0}" ge 20.15
 }
 
 # Puts the release's file $1 into $packages. $2 is added to the error message.
@@ -160,11 +157,10 @@ main() {
     echo "Fetching the packages."
     fetch_checksums
     fetch trivet ""
+    fetch trivet-node "Build the release with it."
     [ -z "$wants_kubernetes" ] || fetch trivet-kubernetes "Pass --no-kubernetes to install only the agent."
     # The lists that the box already has may be enough.
     apt-get -qq update || true
-    # Prefer the system's Node, because that gets the system's security updates.
-    has_recent_node || fetch trivet-node "Install Node 20.15 or newer as the package nodejs."
     apt_install --download-only || refuse "apt cannot get the packages that Trivet depends on. Check the network, the clock and apt's sources."
 
     # The credentials come first. Without them, the agent would start a cluster of its own.

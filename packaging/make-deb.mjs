@@ -31,7 +31,7 @@ function addProgram() {
   add("dist", LIBRARY, (path) => !isPackage(path));
   for (const name of readdirSync(join(root, LIBRARY))) chmodSync(join(root, LIBRARY, name), 0o644);
   add("firmware-hooks", `${LIBRARY}/firmware-hooks`);
-  add("packaging/node.sh", `${LIBRARY}/node`);
+  symlinkSync("/usr/lib/trivet-node/node", join(root, LIBRARY, "node"));
   add("packaging/card.sh", `${LIBRARY}/card.sh`);
   for (const path of ["trivet.mjs", "addons.mjs", "fence.sh"].map((name) => join(root, LIBRARY, name))) {
     writeFileSync(

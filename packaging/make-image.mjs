@@ -182,7 +182,7 @@ for (const arch of checkArchitectures(flags.arch)) {
 /** @param {Architecture} arch */
 function findPackages(arch) {
   const files = readdirSync(flags.release);
-  return ["trivet", ...(flags["no-kubernetes"] ? [] : ["trivet-kubernetes"])].map((name) => {
+  return ["trivet", "trivet-node", ...(flags["no-kubernetes"] ? [] : ["trivet-kubernetes"])].map((name) => {
     const file = files.find((each) => new RegExp(`^${name}_.*_(all|${arch})\\.deb$`).test(each));
     return join(
       flags.release,

@@ -1,5 +1,5 @@
-// Downloads upstream's Node, and builds the Debian package trivet-node for each architecture, for systems whose own Node is too old. It
-// takes the same flags as make-kubernetes-deb.mjs.
+// Downloads upstream's Node, and builds the Debian package trivet-node for each architecture. It takes the same flags as
+// make-kubernetes-deb.mjs.
 import { readdirSync, renameSync } from "node:fs";
 import { join } from "node:path";
 import { buildDeb, fail, makeDirectory, scratchDirectory, VERSION } from "./package.mjs";

@@ -2,6 +2,7 @@
 import { execFileSync } from "node:child_process";
 import {
   chmodSync,
+  copyFileSync,
   cpSync,
   mkdirSync,
   mkdtempSync,
@@ -132,7 +133,7 @@ export function buildDeb(root, debian, fields, { to, compression }) {
   const metadata = makeDirectory(root, "DEBIAN");
   writeFileSync(join(metadata, "control"), control);
   for (const script of readdirSync(source).filter((each) => /^(?:pre|post)(?:inst|rm)$/.test(each))) {
-    cpSync(join(source, script), join(metadata, script));
+    copyFileSync(join(source, script), join(metadata, script));
     chmodSync(join(metadata, script), 0o755);
   }
   // The modes must not depend on the builder's umask.

@@ -4,9 +4,9 @@ import {
   copyFileSync,
   createReadStream,
   mkdirSync,
+  mkdtempDisposableSync,
   readdirSync,
   readFileSync,
-  rmSync,
   symlinkSync,
   writeFileSync,
 } from "node:fs";
@@ -14,6 +14,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { basename, dirname, join } from "node:path";
 import { promisify } from "node:util";
+import { NPM_PACKAGES, pathOf } from "./programs.ts";
 import { projectPath } from "./project.ts";
 import { RELEASE_KEY } from "./release-key.ts";
 
@@ -74,13 +75,24 @@ export function writeArchives(
   writeFileSync(join(directory, "runc.sha256sum"), `-----BEGIN PGP SIGNED MESSAGE-----\n\n${sums}`);
 }
 
-/** Does the same for Node, with the one that runs this test. */
-function writeNodeArchive(directory: string): void {
-  const [unpacked, name] = [join(directory, "node"), `node-${process.version}-linux-${process.arch}`];
+/** Returns the path and the version of a Node for `arch`: the one that runs this test, or else npm's build. */
+export function findNode(arch: string): { readonly path: string; readonly version: string } {
+  if (arch === ARCH) return { path: process.execPath, version: process.versions.node };
+  const directory = pathOf(join(NPM_PACKAGES, `node-linux-${arch.replace("amd64", "x64")}`));
+  const { version } = JSON.parse(readFileSync(join(directory, "package.json"), "utf8"));
+  return { path: join(directory, "bin/node"), version };
+}
+
+/** Like `writeArchives`, for Node. */
+function writeNodeArchive(directory: string, arch: string): void {
+  const { path, version } = findNode(arch);
+  const platform = `linux-${arch.replace("amd64", "x64")}`;
+  const unpacked = join(directory, "node");
+  const name = `node-v${version}-${platform}`;
   mkdirSync(join(unpacked, name, "bin"), { recursive: true });
-  symlinkSync(process.execPath, join(unpacked, name, "bin/node"));
+  symlinkSync(path, join(unpacked, name, "bin/node"));
   writeFileSync(join(unpacked, name, "LICENSE"), "");
-  const line = pack(unpacked, name, `node-v${NODE.version}-linux-${process.arch}.tar.gz`, "sha256");
+  const line = pack(unpacked, name, `node-v${NODE.version}-${platform}.tar.gz`, "sha256");
   writeFileSync(join(directory, "SHASUMS256.txt"), `${"0".repeat(64)}  node-v${NODE.version}.pkg\n${line}`);
 }
 
@@ -137,28 +149,27 @@ export async function makeKubernetesPackage(directory: string, pathOf: (name: st
   };
 }
 
-/** Runs `npm run release` for this machine's architecture, with its Node and with the Kubernetes at `pathOf`. The files go to `to`. */
-export async function makeRelease(
-  to: string,
-  pathOf: (name: string) => string,
-  ...flags: readonly string[]
-): Promise<void> {
-  const directory = `${to}.upstream`;
-  try {
-    writeOwnArchives(directory, pathOf);
-    writeNodeArchive(directory);
-    await runWithUpstream(directory, "make-release.mjs", [
-      "--key",
-      RELEASE_KEY.file,
-      "--sources",
-      ".",
-      "--arch",
-      ARCH,
-      "--to",
-      to,
-      ...flags,
-    ]);
-  } finally {
-    rmSync(directory, { recursive: true, force: true });
-  }
+/** Builds trivet-node for this machine in the existing directory `directory`, and resolves with the package's path. */
+export async function makeNodePackage(directory: string): Promise<string> {
+  writeNodeArchive(directory, ARCH);
+  await runWithUpstream(directory, "make-node-deb.mjs", [
+    "--sources",
+    "node.json",
+    "--arch",
+    ARCH,
+    "--to",
+    ".",
+  ]);
+  return join(directory, readdirSync(directory).find((name) => name.endsWith(".deb")) ?? "");
+}
+
+/** Runs `npm run release` for `arch`. The files go to `to`. Only this machine's architecture gets Kubernetes, since there is no other here. */
+export async function makeRelease(to: string, arch: string): Promise<void> {
+  using upstream = mkdtempDisposableSync(`${to}.upstream-`);
+  const directory = join(upstream.path, "files");
+  if (arch === ARCH) writeOwnArchives(directory, pathOf);
+  writeNodeArchive(directory, arch);
+  const flags = ["--key", RELEASE_KEY.file, "--sources", ".", "--arch", arch, "--to", to];
+  if (arch !== ARCH) flags.push("--without", "kubernetes");
+  await runWithUpstream(directory, "make-release.mjs", flags);
 }

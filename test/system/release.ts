@@ -2,9 +2,9 @@ import { execFile } from "node:child_process";
 import { copyFileSync, existsSync, mkdirSync, readdirSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { ARCH, makeRelease } from "../harness/archives.ts";
-import { newDirectory } from "../harness/bundle.ts";
-import { needPrograms, needRoot, pathOf } from "../harness/programs.ts";
+import { ARCH, makeNodePackage, makeRelease } from "../harness/archives.ts";
+import { makePackage, newDirectory } from "../harness/bundle.ts";
+import { needPrograms, needRoot } from "../harness/programs.ts";
 import { projectPath } from "../harness/project.ts";
 import { RELEASE_KEY } from "../harness/release-key.ts";
 import { CACHE } from "./hosts/debian-base.ts";
@@ -17,27 +17,18 @@ function runScript(name: string, ...flags: readonly string[]): Promise<unknown> 
   return promisify(execFile)(process.execPath, [projectPath(`packaging/${name}`), ...flags]);
 }
 
-/** Resolves with the directory of a release. Only this machine's architecture gets Kubernetes and Node, since there are no others here. */
+/** Resolves with the paths of the two packages that every box needs, trivet and trivet-node. They exist until this process exits. */
+export async function buildBoxPackages(): Promise<readonly [agent: string, node: string]> {
+  return [makePackage("deb"), await makeNodePackage(newDirectory("node"))];
+}
+
+/** Resolves with the directory of a release. Only this machine's architecture gets Kubernetes. */
 export async function buildRelease(arch = ARCH): Promise<string> {
   const to = join(BUILDS, arch);
   if (existsSync(join(to, "SHA256SUMS"))) return to;
   // A later run may add an image to this release.
   copyFileSync(RELEASE_KEY.file, `${to}.key`);
-  if (arch === ARCH) await makeRelease(to, pathOf);
-  else
-    await runScript(
-      "make-release.mjs",
-      "--key",
-      RELEASE_KEY.file,
-      "--arch",
-      arch,
-      "--without",
-      "kubernetes",
-      "--without",
-      "node",
-      "--to",
-      to,
-    );
+  await makeRelease(to, arch);
   return to;
 }
 

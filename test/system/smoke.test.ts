@@ -2,22 +2,23 @@ import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
 import { ARCH, makeKubernetesPackage } from "../harness/archives.ts";
-import { KEY_FILE, makePackage } from "../harness/bundle.ts";
+import { KEY_FILE } from "../harness/bundle.ts";
 import { pathOf } from "../harness/programs.ts";
 import { type DebianHost, DebianHosts } from "./hosts/debian-hosts.ts";
 import { BUSYBOX, writeBusyboxImage } from "./kubernetes/images.ts";
 import { eventually } from "./kubernetes/shop.ts";
 import { listOf, podOf, podSpecOf } from "./kubernetes/workloads.ts";
+import { buildBoxPackages } from "./release.ts";
 
-/** Resolves with the paths of both packages: those of the release in `TEST_RELEASE`, or else new ones with this machine's programs. */
+/** Resolves with the paths of all three packages: those of the release in `TEST_RELEASE`, or else new ones with this machine's programs. */
 async function findPackages(directory: string): Promise<readonly string[]> {
   const release = process.env["TEST_RELEASE"];
-  if (!release) return [makePackage("deb"), (await makeKubernetesPackage(directory, pathOf)).path];
-  const wanted = RegExp(`^trivet(?:-kubernetes)?_.*_(?:all|${ARCH})\\.deb$`);
+  if (!release) return [...(await buildBoxPackages()), (await makeKubernetesPackage(directory, pathOf)).path];
+  const wanted = RegExp(`^trivet(?:-node|-kubernetes)?_.*_(?:all|${ARCH})\\.deb$`);
   return readdirSync(release).flatMap((name) => (wanted.test(name) ? join(release, name) : []));
 }
 
-t.test("a Debian box with both packages runs a pod", async (t) => {
+t.test("a Debian box with Trivet's packages runs a pod", async (t) => {
   const directory = t.testdir();
   const packages = await findPackages(join(directory, "build"));
   writeBusyboxImage(join(directory, "busybox.tar"));
@@ -25,14 +26,13 @@ t.test("a Debian box with both packages runs a pod", async (t) => {
   t.teardown(() => machines.end());
   const [box] = machines.hosts as [DebianHost];
   const sh = (script: string) => box.run("sh", "-ec", script);
-  for (const [nth, path] of packages.entries()) await box.put(path, `root/${nth}.deb`);
   await box.put(join(directory, "busybox.tar"), "root/busybox.tar");
   await box.write("etc/credstore/trivet-key", readFileSync(KEY_FILE, "utf8"));
   // Kubernetes 1.35 turns this gate on.
   for (const name of ["kube-apiserver", "kubelet"])
     await box.write(`etc/default/trivet-${name}`, "MORE_FLAGS=--feature-gates=ImageVolume=true\n");
 
-  await sh("apt-get install -y --no-install-recommends /root/*.deb");
+  await box.install(...packages);
   await sh("trivet status --wait kubernetes --timeout 4m");
   await sh("trivet image import /root/busybox.tar");
   // An image volume needs containerd 2.

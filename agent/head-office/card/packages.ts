@@ -49,8 +49,7 @@ export async function findPackages(args: ParsedArguments, arch: string | null): 
     sha256,
   }));
   const names = files.map(({ name }) => name);
-  // A system with a recent Node does without trivet-node.
-  for (const needed of ["install.sh", ...wanted.filter((name) => name !== "trivet-node")])
+  for (const needed of ["install.sh", ...wanted])
     if (!names.some((name) => name.split("_")[0] === needed)) {
       const advice = needed === "trivet-kubernetes" ? ". Pass --no-kubernetes to install only the agent" : "";
       throw new UsageError(

@@ -1,4 +1,4 @@
-import { cp, mkdir, open, readdir, rm } from "node:fs/promises";
+import { copyFile, cp, link, mkdir, open, readdir, realpath, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
@@ -45,23 +45,31 @@ export function reserveSpace(directory: Directory): Promise<void> {
 export const [PROGRAM_COPY, SHIPPED_HOOKS] = ["program", "firmware-hooks"];
 
 /**
- * Durably copies the installer, its built-in hooks and the script `node` that starts it from the directory `program`. systemd runs the copy
- * during an update, so the update can be rolled back after a power cut even if it has broken the installer. Rejects with `no-space` if the
+ * Durably copies the installer, its built-in hooks and the Node that runs it from the directory `program`. systemd runs the copy during an
+ * update, so the update can be rolled back after a power cut even if it has broken the installer or Node. Rejects with `no-space` if the
  * disk is full.
  */
 export async function saveProgram(directory: Directory, program: string): Promise<void> {
   const copy = join(directory.path, PROGRAM_COPY);
   await rm(copy, { recursive: true, force: true });
   await mkdir(copy).catch(explainDiskFull);
-  for (const name of await readdir(program))
-    if (name.endsWith(".mjs") || name === "node" || name === SHIPPED_HOOKS)
-      await cp(join(program, name), join(copy, name), { recursive: true, verbatimSymlinks: true }).catch(
-        explainDiskFull,
-      );
+  for (const name of await readdir(program)) {
+    const from = join(program, name);
+    const to = join(copy, name);
+    if (name === "node") await saveNode(from, to).catch(explainDiskFull);
+    else if (name.endsWith(".mjs") || name === SHIPPED_HOOKS)
+      await cp(from, to, { recursive: true, verbatimSymlinks: true }).catch(explainDiskFull);
+  }
   for (const name of [...(await readdir(copy, { recursive: true })), "."]) {
     const file = await open(join(copy, name));
     await file.sync().finally(() => file.close());
   }
+}
+
+/** dpkg never writes into an installed file, so a hard link is as good as a copy, and spares the card 150 MB. It cannot leave its file system. */
+async function saveNode(from: string, to: string): Promise<void> {
+  const binary = await realpath(from);
+  await link(binary, to).catch(() => copyFile(binary, to));
 }
 
 function explainDiskFull(cause: unknown): never {

@@ -9,7 +9,7 @@ import { runTrivet } from "../../harness/run-trivet.ts";
 
 const SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5 desk\n";
 const RELEASE = [
-  ...["install.sh", "trivet-0.1.0.tgz", "trivet_0.1.0_all.deb", "trivet-node_24.1.0+0.1.0_arm64.deb"],
+  ...["install.sh", "trivet-0.1.0.tgz", "trivet_0.1.0_all.deb", "trivet-node_26.15.1+0.1.0_arm64.deb"],
   ...["amd64", "arm64"].map((arch) => `trivet-kubernetes_1.34.3+0.1.0_${arch}.deb`),
 ];
 const contentOf = (name: string): string => (name === "install.sh" ? `key='${RELEASE_KEY.publicKey}'` : name);
@@ -57,7 +57,8 @@ async function openDesk(t: Test) {
 
 t.test("card refuses bad input, and changes nothing", async (t) => {
   const { assertRefused, write } = await openDesk(t);
-  await write("own/SHA256SUMS", checksums(["install.sh", "trivet_0.1.0_all.deb"]));
+  await write("own/SHA256SUMS", checksums(RELEASE.filter((name) => !name.includes("kubernetes"))));
+  await write("bare/SHA256SUMS", checksums(RELEASE.filter((name) => !name.includes("node"))));
   await write("own/install.sh", "something else");
   await write("CIDATA/vendor-data", "#cloud-config\n");
   const site = "--site 0421";
@@ -79,6 +80,7 @@ t.test("card refuses bad input, and changes nothing", async (t) => {
     [`TRIVET ${site} --dns 9.9.9.9`, /--dns needs --address/],
     [`TRIVET ${site} --wifi Shop`, /password of 8 to 63/, "short\n"],
     [`bootfs ${site} --release nowhere`, /nowhere has no SHA256SUMS/],
+    [`bootfs ${site} --release bare`, /no trivet-node for arm64/],
     [`bootfs ${site} --release own`, /no trivet-kubernetes for arm64. Pass --no-kubernetes/],
     [`bootfs ${site} --release own --no-kubernetes`, /install.sh is missing, or does not match its checksum/],
     [`CIDATA ${site}`, /has a file vendor-data/],

@@ -3,6 +3,7 @@ import { createHash } from "node:crypto";
 import { existsSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
+import { ARCH } from "../../harness/archives.ts";
 import { newDirectory } from "../../harness/bundle.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
@@ -14,10 +15,11 @@ const { ensureKey, readKey, signRelease } = await import(projectPath("packaging/
 const { VERSION } = await import(projectPath("packaging/package.mjs"));
 const PACKAGE = `trivet_${VERSION}_all.deb`;
 
-/** A signed release with one package. A real package takes half a minute to build, and nothing here unpacks it. */
+/** A signed release with the agent and Node. A real package takes half a minute to build, and nothing here unpacks one. */
 function makeRelease({ key = RELEASE_KEY.file, name = PACKAGE } = {}): string {
   const directory = newDirectory("release");
   writeFileSync(join(directory, name), "the agent");
+  writeFileSync(join(directory, `trivet-node_26_${ARCH}.deb`), "Node");
   signRelease(directory, readKey(key), "");
   return directory;
 }
@@ -29,7 +31,7 @@ function makeRelease({ key = RELEASE_KEY.file, name = PACKAGE } = {}): string {
  */
 function install(from: string, stubs: Readonly<Record<string, string>> = {}): string {
   const programs = newDirectory("programs");
-  const scripts = { "apt-get": "false", chown: "true", "apt-cache": "echo 'Candidate: 24'", ...stubs };
+  const scripts = { "apt-get": "false", chown: "true", ...stubs };
   for (const [name, script] of Object.entries(scripts))
     writeFileSync(join(programs, name), `#!/bin/sh\n${script}\n`, { mode: 0o755 });
   const input = readFileSync(join(makeRelease(), "install.sh"), "utf8").replace(/^ +check_system$/m, "");
@@ -62,7 +64,7 @@ t.test("install.sh keeps the verified packages where apt's user cannot replace t
       *) for file; do [ ! -f "$file" ] || cat "$file" >&2; done; false ;;
     esac`,
   };
-  t.match(install(makeRelease(), stubs), /^the agent/);
+  t.match(install(makeRelease(), stubs), /^(?:Nodethe agent|the agentNode)/);
 });
 
 t.test("install.sh refuses an empty or missing signature", async (t) => {

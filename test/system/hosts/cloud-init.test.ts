@@ -1,4 +1,5 @@
 import { execFile } from "node:child_process";
+import { globSync } from "node:fs";
 import { readdir, readFile, symlink } from "node:fs/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
@@ -21,15 +22,12 @@ t.test("a card with Debian 13 and cloud-init", async (t) => {
   t.teardown(() => machines.end());
   const [member, box] = machines.hosts as [DebianHost, DebianHost];
   await member.boot();
-  await member.put(`${release}/trivet_0.2.0_all.deb`, "root/trivet.deb");
   await member.write("etc/credstore/trivet-key", (await runTrivet(["key", "create"])).stdout);
-  await sh(
-    member,
-    "apt-get install -y /root/trivet.deb; echo 'kubernetes: off' > /etc/trivet/trivet.yaml; systemctl restart trivet",
-  );
+  await member.install(...globSync(`${release}/trivet{,-node}_*.deb`));
+  await sh(member, "echo 'kubernetes: off' > /etc/trivet/trivet.yaml; systemctl restart trivet");
   await sh(member, "trivet status --wait leader; trivet sql 'CREATE TABLE sale AS SELECT 42 AS cents'");
 
-  await box.download("nodejs", ...TRIVET_NEEDS, ...KUBERNETES_NEEDS);
+  await box.download(...TRIVET_NEEDS, ...KUBERNETES_NEEDS);
   // netplan wants to talk to udev, which a container lacks.
   await symlink("/bin/true", box.pathOf("usr/local/bin/udevadm"));
   await box.write("etc/cloud/cloud.cfg.d/99-card.cfg", SEED_FROM_CARD);
@@ -93,6 +91,6 @@ t.test("a card with Debian 13 and cloud-init", async (t) => {
       await sh(box, "trivet kubectl get nodes -o wide"),
       new RegExp(`till-2 +Ready .* ${box.place.address} `),
     );
-    await t.rejects(sh(box, "dpkg --status trivet-node"), "it uses Debian's Node");
+    await t.rejects(sh(box, "dpkg --status nodejs"), "it does without Debian's Node");
   });
 });

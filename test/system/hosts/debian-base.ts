@@ -8,15 +8,18 @@ import { needRoot, pathOf } from "../../harness/programs.ts";
 /** Keeps the systems that take minutes to install. */
 export const CACHE = "/var/cache/trivet-test";
 const PACKAGES = ["systemd", "systemd-sysv", "dbus", "iproute2"];
-/** The packages that trivet needs beside Node, and those that trivet-kubernetes needs. */
-export const TRIVET_NEEDS = ["ca-certificates", "openssl", "restic", "dpkg-repack", "iputils-arping"];
+const AGENT_NEEDS = ["ca-certificates", "openssl", "restic", "dpkg-repack", "iputils-arping"];
+/** The packages that trivet and trivet-node need, and those that trivet-kubernetes needs. */
+export const TRIVET_NEEDS = [...AGENT_NEEDS, "libatomic1"];
 export const KUBERNETES_NEEDS = ["containernetworking-plugins", "catatonit", "iptables", "kmod", "nftables"];
 const MORE_PACKAGES = {
-  // These two have the dependencies preinstalled, because the hosts cannot reach a mirror.
-  trixie: ["nodejs", ...TRIVET_NEEDS],
-  "trixie+kubernetes": ["nodejs", ...TRIVET_NEEDS, ...KUBERNETES_NEEDS, "procps"],
+  // These three have the dependencies preinstalled, because the hosts cannot reach a mirror.
+  trixie: TRIVET_NEEDS,
+  "trixie+kubernetes": [...TRIVET_NEEDS, ...KUBERNETES_NEEDS, "procps"],
+  // What a box with Trivet 0.1.0 has.
+  "trixie+nodejs": ["nodejs", ...AGENT_NEEDS],
   "trixie+cloud-init": ["cloud-init", "netplan.io"],
-  // Its Node is too old for the agent. install.sh needs openssl, which a stock system has but this minimal one lacks.
+  // Trivet must leave its Node alone. install.sh needs openssl, which a stock system has but this minimal one lacks.
   bookworm: ["nodejs", "openssl"],
 } as const;
 const OUTPUT_BYTES_MAX = 16 * 1024 * 1024;

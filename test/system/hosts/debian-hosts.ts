@@ -47,7 +47,7 @@ export interface HostSystem {
 /** Resolves with a minimal Debian. */
 export async function debian(release: DebianRelease): Promise<HostSystem> {
   await makeBase(release);
-  const runsContainers = release !== "trixie";
+  const runsContainers = release !== "trixie" && release !== "trixie+nodejs";
   const prepare: HostSystem["prepare"] = async (root, directory, name) => {
     // The data gets its own disk, so that a test can fill it.
     const data = join(root, "var/lib/private");
@@ -191,6 +191,13 @@ export class DebianHost {
   /** Copies a file from this machine to `path` on the host. */
   async put(file: string, path: string): Promise<void> {
     await copyFile(file, join(this.#root, path));
+  }
+
+  /** Copies Debian packages into the host's `/root`, and installs them together. */
+  async install(...packages: readonly string[]): Promise<void> {
+    for (const path of packages) await this.put(path, `root/${basename(path)}`);
+    const copies = packages.map((path) => `/root/${basename(path)}`);
+    await this.run("apt-get", "install", "--yes", "--no-install-recommends", ...copies);
   }
 
   async write(path: string, text: string): Promise<void> {

@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { t } from "tap";
-import { makePackage } from "../../harness/bundle.ts";
 import { until } from "../../harness/until.ts";
+import { buildBoxPackages } from "../release.ts";
 import { shortenVerify } from "../update/packages.ts";
 import { DebianHosts } from "./debian-hosts.ts";
 
@@ -30,7 +30,7 @@ artifact() {
 `;
 
 t.test("a box installs firmware and rolls it back", async (t) => {
-  const deb = makePackage("deb");
+  const packages = await buildBoxPackages();
   const machines = await DebianHosts.boot(1, "trixie");
   t.teardown(() => machines.end());
   const [host] = machines.hosts;
@@ -53,8 +53,7 @@ t.test("a box installs firmware and rolls it back", async (t) => {
       (await shell("systemctl is-active trivet-firmware || true")) === "inactive\n" ? true : null,
     );
 
-  await host.put(deb, "root/trivet.deb");
-  await shell("apt-get install -y ./trivet.deb");
+  await host.install(...packages);
   await shell(shortenVerify(0, 30));
   await shell(
     "trivet key create --signing artifact.key; install -D -m 644 artifact.key.pem /etc/trivet/artifact-keys/shop.pem",
@@ -197,7 +196,7 @@ t.test("a box installs firmware and rolls it back", async (t) => {
           sed -i "s/^Version: .*/&+$1/" agent/DEBIAN/control
           dpkg-deb --build --root-owner-group agent agent-$1.deb > /dev/null; artifact trivet $1 agent-$1.deb
       }
-      dpkg-deb --raw-extract trivet.deb agent; rebuild newer
+      dpkg-deb --raw-extract trivet_*.deb agent; rebuild newer
       for file in agent/usr/lib/trivet/agent-*.mjs; do echo 'throw new Error("no agent")' > "$file"; done; rebuild broken`);
     await shell(shortenVerify(10, 30));
     t.equal(await shell("trivet update install trivet-newer.tvt"), "trivet newer is installed.\n");

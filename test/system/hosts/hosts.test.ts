@@ -1,12 +1,12 @@
 import { execFile } from "node:child_process";
 import { readFile, writeFile } from "node:fs/promises";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { makePackage } from "../../harness/bundle.ts";
 import { parameter } from "../../harness/parameter.ts";
 import { until } from "../../harness/until.ts";
+import { buildBoxPackages } from "../release.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /**
@@ -29,17 +29,14 @@ async function newerPackage(path: string, directory: string): Promise<string> {
   return `${tree}.deb`;
 }
 
-t.test("boxes with nothing but the package and the key", async (t) => {
-  const deb = makePackage("deb");
+t.test("boxes with nothing but the packages and the key", async (t) => {
+  const [deb, node] = await buildBoxPackages();
   const shops = await Shops.boot(SIZE, "trixie");
   t.teardown(() => shops.end());
   const { hosts, network } = shops;
-  for (const host of hosts) {
-    await host.put(deb, "root/trivet.deb");
-    // The agent does not need it if systemd opens the notification socket for the service.
-    await host.run("rm", "/usr/bin/systemd-notify");
-  }
-  await Promise.all(hosts.map((host) => host.run("apt-get", "install", "-y", "/root/trivet.deb")));
+  // The agent does not need it if systemd opens the notification socket for the service.
+  for (const host of hosts) await host.run("rm", "/usr/bin/systemd-notify");
+  await Promise.all(hosts.map((host) => host.install(deb, node)));
   await shops.open(t);
 
   await t.test("let the group trivet-apps read files with sealed values, but not administer", async (t) => {
@@ -139,7 +136,7 @@ t.test("boxes with nothing but the package and the key", async (t) => {
   await shops.phase(t, "upgrade to a newer package one at a time, and downgrade again", async () => {
     const newer = await newerPackage(deb, t.testdir());
     for (const host of hosts) await host.put(newer, "root/newer.deb");
-    for (const file of ["newer.deb", "trivet.deb"])
+    for (const file of ["newer.deb", basename(deb)])
       for (const host of hosts) {
         await host.run("apt-get", "install", "-y", "--allow-downgrades", `/root/${file}`);
         await shops.untilHealthy();

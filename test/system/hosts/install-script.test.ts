@@ -12,8 +12,8 @@ import type { DebianHost } from "./debian-hosts.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /**
- * Tests a release's install.sh on Debian 12 hosts. Their Node is too old, and their systemd (252) does not open its notification socket for
- * the agent, which therefore runs systemd-notify.
+ * Tests a release's install.sh on Debian 12 hosts. Their systemd (252) does not open its notification socket for the agent,
+ * which therefore runs systemd-notify.
  */
 const SIZE = 3;
 const WATCHDOG_SECONDS = 20;
@@ -33,7 +33,7 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
   const watchdog = `[Service]\nWatchdogSec=${WATCHDOG_SECONDS}\nTimeoutAbortSec=1\n`;
   for (const host of hosts) {
     await host.write("etc/systemd/system/trivet.service.d/watchdog.conf", watchdog);
-    await host.download(...TRIVET_NEEDS, "libatomic1", ...(host === first ? KUBERNETES_NEEDS : []));
+    await host.download(...TRIVET_NEEDS, ...(host === first ? KUBERNETES_NEEDS : []));
     await promisify(execFile)("cp", ["--recursive", release, host.pathOf("root/release")]);
     await sh(host, "mv /etc/credstore/trivet-key /root");
   }
@@ -47,6 +47,10 @@ t.test("boxes with Debian 12 and install.sh", async (t) => {
       [
         pretend("junk", "/root/release/trivet-kubernetes_*"),
         /trivet-kubernetes_\S+ from \S+ does not match its checksum/,
+      ],
+      [
+        `mkdir /tmp/bin; echo 'echo armhf' | install /dev/stdin /tmp/bin/dpkg; PATH=/tmp/bin:$PATH ${install}`,
+        /This system is for armhf, but Trivet needs arm64 or amd64/,
       ],
       [pretend("junk", "/root/release/SHA256SUMS"), /SHA256SUMS from \S+ does not match its signature/],
       [`${INSTALL} --key /etc/passwd`, /--key is not a cluster key/],

@@ -4,10 +4,10 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { makePackage } from "../../harness/bundle.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { until } from "../../harness/until.ts";
 import { Volume } from "../box/volume.ts";
+import { buildBoxPackages } from "../release.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /** One entry takes several times the watchdog timeout, just as 400 MB at 10 MB/s would with the real unit's 60 s. */
@@ -25,7 +25,7 @@ t.test(
   "a box with a slow card is not killed by its watchdog",
   { skip: !existsSync(THROTTLE) && "this kernel cannot throttle a disk" },
   async (t) => {
-    const deb = makePackage("deb");
+    const packages = await buildBoxPackages();
     const card = await Volume.create(1024);
     const device = (await run("mountpoint", ["--fs-devno", card.path])).stdout.trim();
     const shops = await Shops.boot(1, "trixie");
@@ -41,12 +41,11 @@ t.test(
     const backup = join(t.testdir(), "big.db");
     await run("sqlite3", [backup, FILL]);
     await host.put(backup, "root/big.db");
-    await host.put(deb, "root/trivet.deb");
     await host.write(
       "etc/systemd/system/trivet.service.d/watchdog.conf",
       `[Service]\nWatchdogSec=${WATCHDOG_S}\n`,
     );
-    await host.run("apt-get", "install", "-y", "/root/trivet.deb");
+    await host.install(...packages);
     const sql = (statement: string): Promise<string> =>
       host.run("trivet", "sql", "--timeout", "60", statement);
     const untilAnswered = (statement: string): Promise<string> =>

@@ -1,13 +1,14 @@
 import { readdir, readFile } from "node:fs/promises";
 import { t } from "tap";
-import { KEY_FILE, makePackage } from "../../harness/bundle.ts";
+import { KEY_FILE } from "../../harness/bundle.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import { until } from "../../harness/until.ts";
+import { buildBoxPackages } from "../release.ts";
 import { type DebianHost, DebianHosts } from "./debian-hosts.ts";
 import { DEADLINE_MS } from "./shops.ts";
 
 t.test("a lone box says on its card that it waits, and starts once the card allows it", async (t) => {
-  const deb = makePackage("deb");
+  const packages = await buildBoxPackages();
   const machines = await DebianHosts.boot(1, "trixie");
   t.teardown(() => machines.end());
   const box = machines.hosts[0] as DebianHost;
@@ -23,8 +24,7 @@ t.test("a lone box says on its card that it waits, and starts once the card allo
     });
   };
   // This makes the host a blank box with Trivet's image.
-  await box.put(deb, "root/trivet.deb");
-  await box.run("apt-get", "install", "-y", "/root/trivet.deb");
+  await box.install(...packages);
   await box.run("systemctl", "enable", "trivet-card");
   await box.run("sh", "-c", "systemctl stop trivet; rm -rf /var/lib/private/trivet");
   await box.write("boot/card/trivet/README.txt", "");

@@ -34,9 +34,9 @@ t.test(
   "the image's SBOM has its packages, its boot loader and the contents of Trivet's packages",
   async (t) => {
     const listed = componentsOf(new RegExp(`-${ARCH}\\.cdx\\.json$`));
-    for (const name of [`linux-image-${ARCH}`, "systemd", "nodejs", `grub-efi-${ARCH}-unsigned`])
+    for (const name of [`linux-image-${ARCH}`, "systemd", "trivet-node", `grub-efi-${ARCH}-unsigned`])
       t.match(listed, `pkg:deb/debian/${name}@`);
-    for (const name of ["k8s.io/kubernetes", "npm/mqtt"]) t.match(listed, `${name}@`);
-    t.notMatch(listed, "pkg:generic/node@", "but not trivet-node, which the image does not need");
+    for (const name of ["generic/node", "k8s.io/kubernetes", "npm/mqtt"]) t.match(listed, `${name}@`);
+    t.notMatch(listed, "pkg:deb/debian/nodejs@", "but not Debian's Node, which the image does not need");
   },
 );

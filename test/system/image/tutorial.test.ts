@@ -1,7 +1,7 @@
 import { execFile } from "node:child_process";
-import { readFileSync } from "node:fs";
+import { globSync, readFileSync } from "node:fs";
 import { appendFile, readdir, readFile, writeFile } from "node:fs/promises";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 import { needPrograms } from "../../harness/programs.ts";
@@ -47,11 +47,13 @@ t.test("the tutorial leads from blank cards to a running app", async (t) => {
   // This is what the tutorial asks its reader to have.
   await office.download(...SERVER_PACKAGES, "curl", "skopeo");
   await office.boot();
-  await office.put(join(await buildRelease(), "trivet_0.2.0_all.deb"), "root/trivet.deb");
+  for (const path of globSync(join(await buildRelease(), "trivet{,-node}_*.deb")))
+    await office.put(path, `root/${basename(path)}`);
   await office.run(
     "sh",
     "-ec",
-    `dpkg-deb -x /root/trivet.deb /; apt-get install -qq --no-install-recommends curl skopeo; mkdir -p /${FLEET}/till`,
+    `for each in /root/*.deb; do dpkg-deb -x $each /; done
+    apt-get install -qq --no-install-recommends curl skopeo; mkdir -p /${FLEET}/till`,
   );
   await appendFile(office.pathOf("etc/hosts"), `${office.place.address} ${OFFICE}\n`);
   await writeFile(office.pathOf("usr/local/bin/skopeo"), SKOPEO, { mode: 0o755 });

@@ -77,7 +77,7 @@ async function copyRelease(directory: string): Promise<string> {
   const release = join(directory, "release");
   cpSync(await buildRelease(), release, { recursive: true, filter: (path) => !/\.(?:img|tvt)$/.test(path) });
   // apt would reject these, so the build fails if it picks one.
-  for (const name of ["trivet-kubernetes_1_riscv64.deb", "trivet-node_1_amd64.deb"])
+  for (const name of ["trivet-kubernetes_1_riscv64.deb", "trivet-node_1_riscv64.deb"])
     writeFileSync(join(release, name), "");
   return release;
 }

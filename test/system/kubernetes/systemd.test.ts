@@ -5,10 +5,10 @@ import { join } from "node:path";
 import { t } from "tap";
 import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
 import { makeKubernetesPackage } from "../../harness/archives.ts";
-import { makePackage } from "../../harness/bundle.ts";
 import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { reportTime } from "../../harness/time-goal.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
+import { buildBoxPackages } from "../release.ts";
 import { writeBusyboxImage } from "./images.ts";
 import { eventually, stepsOf } from "./shop.ts";
 import { statefulSetOf, WEB } from "./workloads.ts";
@@ -20,7 +20,10 @@ const UNPRIVILEGED = ["kube-apiserver", "kube-controller-manager", "kube-schedul
 
 t.test("the packages, on Debian with systemd", async (t) => {
   const directory = mkdtempSync(join(tmpdir(), "trivet-packages-"));
-  const packages = [makePackage("deb"), (await makeKubernetesPackage(join(directory, "build"), pathOf)).path];
+  const packages = [
+    ...(await buildBoxPackages()),
+    (await makeKubernetesPackage(join(directory, "build"), pathOf)).path,
+  ];
   writeBusyboxImage(join(directory, "busybox.tar"));
   const machines = await DebianHosts.boot(2, RELEASE);
   t.teardown(async () => {
@@ -38,9 +41,8 @@ t.test("the packages, on Debian with systemd", async (t) => {
       throw new Error(shown);
     });
   const install = async (host: DebianHost): Promise<void> => {
-    for (const [nth, file] of packages.entries()) await host.put(file, `root/${nth}.deb`);
     await host.put(join(directory, "busybox.tar"), "root/busybox.tar");
-    await sh(host, "apt-get install -y --no-install-recommends /root/0.deb /root/1.deb");
+    await host.install(...packages);
   };
   const configure = (host: DebianHost, line: string) =>
     sh(host, `echo '${line}' > /etc/trivet/trivet.yaml; systemctl restart trivet`);
@@ -82,7 +84,10 @@ t.test("the packages, on Debian with systemd", async (t) => {
     }
     const asNobody = "setpriv --reuid=65534 --regid=65534 --clear-groups";
     await t.rejects(sh(one, `${asNobody} trivet kubectl get nodes`), /Permission denied: run this as root/);
-    await t.rejects(sh(one, `${asNobody} node -e 'net.connect("/run/trivet-kubernetes.sock")'`), /EACCES/);
+    await t.rejects(
+      sh(one, `${asNobody} /usr/lib/trivet/node -e 'net.connect("/run/trivet-kubernetes.sock")'`),
+      /EACCES/,
+    );
     t.ok(
       await shows(one, "systemctl show --property=ActiveState trivet-kubernetes.service", /=inactive/),
       "the root program ends",
@@ -140,7 +145,7 @@ t.test("the packages, on Debian with systemd", async (t) => {
       "systemd-run victoria-metrics -httpListenAddr=127.0.0.1:8428 -storageDataPath=/root/metrics -httpAuth.username=ana -httpAuth.password=a,b",
     );
     const query = "http://ana:a%2Cb@127.0.0.1:8428/api/v1/export?match=up";
-    const ask = `node -e 'http.get("${query}", (response) => response.pipe(process.stdout))'`;
+    const ask = `/usr/lib/trivet/node -e 'http.get("${query}", (response) => response.pipe(process.stdout))'`;
     for (const job of ["trivet", "kubelet"])
       t.ok(await shows(one, ask, new RegExp(`"job":"${job}".*"values":\\[(0,)*1`)));
     t.notMatch(await sh(one, "ps -o user,args -C vmagent"), /^root|8428|a,b/m);
@@ -151,7 +156,7 @@ t.test("the packages, on Debian with systemd", async (t) => {
 
   await step("an upgrade of the agent leaves programs and pods alone", async (t) => {
     const before = await pidsOf(one);
-    await sh(one, "dpkg --install /root/0.deb");
+    await sh(one, "dpkg --install /root/trivet_*.deb");
     await untilHealthy(one);
     t.equal(await pidsOf(one), before);
   });

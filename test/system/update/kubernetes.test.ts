@@ -5,7 +5,6 @@ import { t } from "tap";
 import { requireTool } from "../../../agent/privileged/kubernetes-host/run-tool.ts";
 import type { FleetDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { makeKubernetesPackage } from "../../harness/archives.ts";
-import { makePackage } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { changesIn } from "../../harness/problems.ts";
 import { needPrograms, OLDER_CONDA_BIN } from "../../harness/programs.ts";
@@ -13,6 +12,7 @@ import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { Customer } from "../kubernetes/customer.ts";
 import { writeBusyboxImage } from "../kubernetes/images.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
+import { buildBoxPackages } from "../release.ts";
 import { shortenVerify } from "./packages.ts";
 import { SystemdSite, sh, WAIT_MS } from "./systemd-site.ts";
 
@@ -80,7 +80,7 @@ t.test("a site updates its Kubernetes", async (t) => {
   const newer = await makeKubernetesPackage(office.path("newer"), requireTool);
   const site = new SystemdSite("0421", hosts);
   t.teardown(() => site.end());
-  await site.install(office, [makePackage("deb"), older.path]);
+  await site.install(office, [...(await buildBoxPackages()), older.path]);
   await site.untilAll(
     "Kubernetes runs",
     ({ kubernetes }) => kubernetes?.isWell === true && kubernetes.boxes.length === 3,

@@ -1,10 +1,10 @@
 import { execFileSync } from "node:child_process";
 import { writeFile } from "node:fs/promises";
 import { t } from "tap";
-import { makePackage } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { eventually } from "../kubernetes/shop.ts";
+import { buildBoxPackages } from "../release.ts";
 import { shortenVerify } from "./packages.ts";
 import { SystemdSite, sh } from "./systemd-site.ts";
 
@@ -26,7 +26,7 @@ t.test("a box updates the operator's own programs", async (t) => {
   const office = await HeadOffice.open(t, desk.place);
   const site = new SystemdSite("0001", [host]);
   t.teardown(() => site.end());
-  await site.install(office, [makePackage("deb")]);
+  await site.install(office, await buildBoxPackages());
   await sh(host, shortenVerify(5, 10));
   const pack = (name: string, version: string, service: string, postinst = START): string => {
     execFileSync("sh", ["-ec", PACKAGE, "sh", name, version, service, postinst], { cwd: office.directory });

@@ -1,11 +1,11 @@
 import { execFileSync } from "node:child_process";
 import { readFile } from "node:fs/promises";
 import { t } from "tap";
-import { makePackage } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { projectPath } from "../../harness/project.ts";
 import { type DebianHost, DebianHosts, debian } from "../hosts/debian-hosts.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
+import { buildBoxPackages } from "../release.ts";
 import { AptMirror } from "./apt-mirror.ts";
 import { SystemdSite, sh, WAIT_MS } from "./systemd-site.ts";
 
@@ -22,14 +22,14 @@ function till(command: string) {
 }
 
 /** Sets up the timer as the docs describe it, but for root and with `FLAGS`. */
-async function installTimer(desk: DebianHost, deb: string): Promise<void> {
+async function installTimer(desk: DebianHost, packages: readonly string[]): Promise<void> {
   const page = await readFile(projectPath("docs/patches.md"), "utf8");
   const [service = "", timer = ""] = Array.from(page.matchAll(/```ini\n(.*?)```/gs), ([, text]) => text);
-  await desk.put(deb, "root/trivet.deb");
   const own = service.replace("User=ops", "User=root").replace(/^ExecStart=.*/m, `$& ${FLAGS}`);
   await desk.write("etc/systemd/system/trivet-patch.service", own);
   await desk.write("etc/systemd/system/trivet-patch.timer", timer);
-  await sh(desk, "systemctl mask trivet; apt-get install -y --no-install-recommends /root/trivet.deb");
+  await sh(desk, "systemctl mask trivet");
+  await desk.install(...packages);
   // A persistent timer makes up for a run that it has missed.
   await sh(
     desk,
@@ -38,7 +38,7 @@ async function installTimer(desk: DebianHost, deb: string): Promise<void> {
 }
 
 t.test("a fleet installs its distribution's security updates", async (t) => {
-  const deb = makePackage("deb");
+  const packages = await buildBoxPackages();
   const machines = await DebianHosts.create(Array(5).fill(await debian("trixie")));
   t.teardown(() => machines.end());
   const [desk, lone, ...three] = machines.hosts;
@@ -57,7 +57,11 @@ t.test("a fleet installs its distribution's security updates", async (t) => {
   mirror.publish("main", "till", 1, till("sleep infinity"));
   mirror.publish("main", "ordinary", 1);
   mirror.publish("raspberrypi", "kernel", 1);
-  await Promise.all([pilot.install(office, [deb]), kiosk.install(office, [deb]), installTimer(desk, deb)]);
+  await Promise.all([
+    pilot.install(office, packages),
+    kiosk.install(office, packages),
+    installTimer(desk, packages),
+  ]);
   await onAll(
     `${mirror.useAt(`${office.url}debian`)}; apt-get update; apt-get install -y till ordinary kernel`,
   );

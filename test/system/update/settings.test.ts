@@ -1,9 +1,9 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { makePackage } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { changesIn } from "../../harness/problems.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
+import { buildBoxPackages } from "../release.ts";
 import { SystemdSite, sh } from "./systemd-site.ts";
 
 const SITE_ADDRESS = "10.77.0.50";
@@ -21,7 +21,7 @@ t.test("a fleet's settings that need a restart", async (t) => {
   const office = await HeadOffice.open(t, desk.place);
   const site = new SystemdSite("0421", hosts);
   t.teardown(() => site.end());
-  await site.install(office, [makePackage("deb")]);
+  await site.install(office, await buildBoxPackages());
   /** Publishes the settings, and resolves with the site's problems once it has reached `state` and no box has or wants the turn. */
   const publish = async (settings: object, state: string): Promise<string> => {
     const version = await office.publish({ settings: { ...SETTINGS, ...settings } });

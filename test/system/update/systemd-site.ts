@@ -1,6 +1,5 @@
 import { randomBytes } from "node:crypto";
 import { readFile } from "node:fs/promises";
-import { basename } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import type { StatusResponse } from "../../../agent/cli/format-status.ts";
 import type { HeadOffice } from "../../harness/fleet/head-office.ts";
@@ -40,8 +39,7 @@ export class SystemdSite {
     };
     const install = async (host: DebianHost): Promise<void> => {
       for (const [path, text] of Object.entries(files)) await host.write(path, text);
-      for (const path of packages) await host.put(path, `root/${basename(path)}`);
-      await sh(host, "apt-get install -y --no-install-recommends /root/*.deb");
+      await host.install(...packages);
       await sh(host, "install -m 644 /root/artifact.key.pem /etc/trivet/artifact-keys");
       await sh(host, shortenVerify(5, 40));
     };

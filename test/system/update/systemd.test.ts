@@ -1,10 +1,10 @@
 import { readdir } from "node:fs/promises";
 import { t } from "tap";
 import type { StatusResponse } from "../../../agent/cli/format-status.ts";
-import { makePackage } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
+import { buildBoxPackages } from "../release.ts";
 import { repackAgent, shortenVerify } from "./packages.ts";
 import { SystemdSite, sh, WAIT_MS } from "./systemd-site.ts";
 
@@ -74,7 +74,8 @@ t.test("a fleet of three sites updates its agents", async (t) => {
   const untilHighlyAvailable = () =>
     pilot.untilAll("three vote", ({ cluster }) => cluster.failuresTolerated === 1);
 
-  for (const site of sites) await site.install(office, [makePackage("deb")]);
+  const packages = await buildBoxPackages();
+  for (const site of sites) await site.install(office, packages);
   office.collect(t);
   await untilHighlyAvailable();
   for (const site of sites) await site.startSelling();
