@@ -23,7 +23,7 @@ const LAUNCHER = "agent/launch.ts";
 const MAIN = "agent/main.ts";
 const AGENT = "agent/agent.ts";
 /** The files that import an optional part of the agent on demand. */
-const SERVICE_LOADERS = /(?:services?|discovery)\.ts$/;
+const SERVICE_LOADERS = /(?:services?|discovery|create-router)\.ts$/;
 /** Each of these runs in a thread or a process of its own, and is one file. */
 const PROGRAMS = {
   "store-worker": "agent/core/store/worker/store-worker.ts",
@@ -54,6 +54,13 @@ const STUBS = {
   // The agent makes its own sockets, so it needs neither the transports of `mqtt` nor its timers for browsers.
   mqtt: 'exports.MqttClient = require("./node_modules/mqtt/build/lib/client.js").default;',
   "worker-timers": "",
+  // `TopicFanout` takes its place in `aedes`.
+  mqemitter: "",
+  // `protobufjs` only has to hand over the two halves of a 64-bit integer. Without this package it would round them to a double.
+  long: `module.exports = class Long {
+    static isLong = (value) => value instanceof Long;
+    constructor(low, high, unsigned) { this.low = low; this.high = high; this.unsigned = unsigned; }
+  };`,
   // With DEBUG set, `mqtt` would print its packets, including passwords.
   debug: "module.exports = () => () => {};",
   // Optional native addons, of `pg`, `ws` and `systeminformation`.
@@ -70,6 +77,17 @@ const stubs = {
     const filter = new RegExp(`^(?:${Object.keys(STUBS).join("|")})$`);
     onResolve({ filter }, ({ path }) => ({ path, namespace: "stub" }));
     onLoad({ filter, namespace: "stub" }, ({ path }) => ({ contents: STUBS[path], resolveDir: "." }));
+  },
+};
+
+/** Libraries import their own package.json for its version, which would bundle all of that file. */
+const versionsOnly = {
+  name: "versions-only",
+  setup({ onLoad }) {
+    onLoad({ filter: /node_modules.(?:aedes|mqtt).package\.json$/ }, async ({ path }) => ({
+      contents: JSON.stringify(JSON.parse(await readFile(path, "utf8")), ["version"]),
+      loader: "json",
+    }));
   },
 };
 
@@ -141,7 +159,7 @@ const BUNDLE = {
   target: "node26",
   // `mqtt` requires the CommonJS build of `lru-cache` and the agent imports the ES module, which would bundle both.
   alias: { ...NODE_HAS, "lru-cache": "./node_modules/lru-cache/dist/esm/index.js" },
-  plugins: [stubs, ...PATCHES, splitByService],
+  plugins: [stubs, versionsOnly, ...PATCHES, splitByService],
   define: { ...COMMONJS_GLOBALS, TRIVET_VERSION: JSON.stringify(version) },
   banner: { js: COMMONJS_BANNER },
   legalComments: "none",

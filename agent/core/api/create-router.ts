@@ -2,7 +2,7 @@ import type { IncomingMessage } from "node:http";
 import { isSecretKind } from "../membership/own-kinds.ts";
 import { type AgentScore, type AgentStatus, checkReadiness } from "../status/agent-status.ts";
 import { type ServiceRoute, Services } from "../status/service.ts";
-import { HranaHandler } from "./hrana/hrana-handler.ts";
+import type { HranaHandler } from "./hrana/hrana-handler.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, json, PIPELINE_PATH } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";
@@ -60,9 +60,15 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   router.route("/db/request", write, unified);
   router.route("/db/session", write, (request) => sql.openSession(api, request));
 
-  // The handler requires the writer role for statements that write.
-  const hrana = new HranaHandler(api);
-  router.route(PIPELINE_PATH, { POST: "reader" }, (request) => hrana.handle(request));
+  // The handler requires the writer role for statements that write. It loads on demand, because only libSQL's drivers need it.
+  let hrana: HranaHandler | undefined;
+  router.route(PIPELINE_PATH, { POST: "reader" }, async (request) => {
+    if (hrana === undefined) {
+      const { HranaHandler } = await import("./hrana/hrana-handler.ts");
+      hrana ??= new HranaHandler(api);
+    }
+    return hrana.handle(request);
+  });
   router.route("/v2", read, () => json({}));
 
   // Replacing the whole database requires more than the writer role.

@@ -145,6 +145,8 @@ export async function readBody(
       finish(() => reject(new TrivetError("client-gone", message, { cause })));
     };
     incoming.on("data", onData).on("end", onEnd).on("close", onGone).on("error", onGone);
+    // The client may have left while its handler was loading.
+    if (incoming.destroyed) onGone();
   });
 }
 

@@ -1,15 +1,14 @@
 import { execFile } from "node:child_process";
+import { freemem } from "node:os";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { cpuTemperature } from "systeminformation/linux/cpu-temperature";
-import { mem } from "systeminformation/linux/mem";
 import { type Clock, pauseAtMost } from "../../../platform/clock.ts";
 import { findByFile, type SystemFiles } from "../../../platform/files/system-files.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 
 /*
  * What `systeminformation` knows about the box. Most of its parts are large, or start programs and wait for them without a deadline, so they
- * run on demand in a child process. Only the two small parts that the score samples every minute run in the agent.
+ * run on demand in a child process. Only the temperature, which the score samples every minute, is read in the agent.
  */
 
 const DEADLINE_MS = 10_000;
@@ -29,14 +28,15 @@ export interface Hardware {
 }
 
 export function systemHardware(clock: Clock, files: SystemFiles): Hardware {
-  // On other systems, the library starts a program for every sample.
+  // On other systems, `freemem` leaves out the page cache, and the library starts a program for every sample.
   const isLinux = process.platform === "linux";
   return {
     name: async (signal) =>
       (await describeHardware(["model", "cpu"], signal)).filter(Boolean).join(", ") || null,
-    availableBytes: async () => (isLinux ? (await mem()).available : null),
+    availableBytes: async () => (isLinux ? freemem() : null),
     async celsius() {
       if (!isLinux || !(await hasCpuSensor(files))) return null;
+      const { cpuTemperature } = (await import("systeminformation/linux/cpu-temperature")).default;
       const done = new AbortController();
       const found = await Promise.race([cpuTemperature(), pauseAtMost(clock, DEADLINE_MS, done.signal)]);
       done.abort();
