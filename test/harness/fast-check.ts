@@ -1,4 +1,4 @@
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { SEED } from "./parameter.ts";
 
 // Tests import the library from here, because its default seed is random.

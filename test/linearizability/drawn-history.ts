@@ -1,4 +1,4 @@
-import fc from "fast-check";
+import * as fc from "fast-check";
 import type { History, Model, Operation } from "./history.ts";
 
 /** Generates requests, and gives the correct response to each in a given state. */

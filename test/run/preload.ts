@@ -19,6 +19,7 @@ delete process.env["NODE_OPTIONS"];
 process.env["_TAPJS_PROCESSINFO_COVERAGE_"] = "0";
 
 // tap compares buffers byte by byte in JavaScript. Let Node compare first, and give tap only values that differ, for its diff.
+// This must be the copy that tap uses, so package.json does not name a version of its own.
 const { Assertions } = await import("@tapjs/asserts");
 const { strictSame } = Assertions.prototype;
 Object.assign(Assertions.prototype, {

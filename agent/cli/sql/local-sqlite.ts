@@ -137,7 +137,7 @@ export async function* querySnapshot(
 /** Yields the rows of a query in one or more batches. Throws `SqliteError`. */
 export function* readResults(connection: SqliteConnection, sql: string): Generator<SqlResult, void> {
   const statement = connection.prepare(sql);
-  for (let isMore = statement !== null; statement !== null && isMore; ) {
+  for (let isMore = statement !== null; statement !== null && isMore;) {
     const result = readSome(statement);
     isMore = result.values.length === ROWS_AT_ONCE;
     yield result;

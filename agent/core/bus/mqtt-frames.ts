@@ -82,7 +82,7 @@ export class PacketReader {
   *read(chunk: Buffer): Generator<Buffer | "too large" | "QoS 2"> {
     const bytes = this.#head.length === 0 ? chunk : Buffer.concat([this.#head, chunk]);
     this.#head = EMPTY;
-    for (let at = 0; at < bytes.length; ) {
+    for (let at = 0; at < bytes.length;) {
       if (this.#bytesLeft > 0) {
         const piece = bytes.subarray(at, at + this.#bytesLeft);
         this.#partial?.set(piece, this.#partial.length - this.#bytesLeft);

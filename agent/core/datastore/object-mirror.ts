@@ -72,7 +72,7 @@ export class ObjectMirror<T> {
       .catch(() => objects.list({ ...where, level: "applied", timeoutMs: TIMEOUT_MS }));
     const byName = new Map(found.objects.map((object) => [object.name, read(object)]));
     this.#known = { clusterId, byName };
-    for (let after = found.revision; !signal.aborted && currentId() === clusterId; ) {
+    for (let after = found.revision; !signal.aborted && currentId() === clusterId;) {
       this.#onChanged();
       const page = await objects.changes({ after, filter: { kind, namespace: "" }, waitMs: WAIT_MS, signal });
       after = page.revision;

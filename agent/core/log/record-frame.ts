@@ -159,7 +159,7 @@ interface NoBatch {
 export function readBatch(image: Buffer, segment: number, offset: number): ValidBatch | NoBatch {
   const frames: ValidFrame[] = [];
   const none = (found: string): NoBatch => ({ kind: "none", found });
-  for (let at = offset; ; ) {
+  for (let at = offset; ;) {
     const header = readFrameHeader(image, at, segment);
     if (header === undefined) return none("no valid record header");
     const sequence = frames[0]?.header.sequence ?? header.sequence;

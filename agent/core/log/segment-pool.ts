@@ -185,7 +185,7 @@ export class SegmentPool {
 async function fillWithZeros(file: DiskFile, size: number, wanted: number): Promise<number> {
   if (size >= wanted) return size;
   const zeros = Buffer.alloc(FILL_PAGE_BYTES);
-  for (let at = size; at < wanted; ) {
+  for (let at = size; at < wanted;) {
     const stop = Math.min(wanted, at + FILL_BYTES);
     for (; at < stop; at += zeros.length)
       await file.write(at, zeros.subarray(0, Math.min(zeros.length, stop - at)));

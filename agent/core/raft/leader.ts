@@ -29,8 +29,7 @@ interface Proposed {
 
 /** `refused` guarantees that nothing was appended. */
 export type ProposeResult<Refusal = ProposeRefusal> =
-  | Proposed
-  | { readonly kind: "refused"; readonly reason: Refusal };
+  Proposed | { readonly kind: "refused"; readonly reason: Refusal };
 
 /** Replicates and commits entries, confirms reads, and steps down if no quorum responds. */
 export class Leader implements Role {

@@ -305,7 +305,7 @@ export class Raft {
   takeEffects(): Effects {
     const messages: Message[] = [];
     // Deliver this member's votes for itself like any other message. They may change its role and produce more messages, so loop.
-    for (let isSettled = false; !isSettled; ) {
+    for (let isSettled = false; !isSettled;) {
       this.#roles.current.flush();
       isSettled = true;
       for (const message of this.#core.outbox.take()) {

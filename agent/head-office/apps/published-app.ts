@@ -137,7 +137,7 @@ export class PublishedApp {
 
   /** Yields the releases, the newest first, as far back as the registry has them. */
   async *history(): AsyncGenerator<{ readonly id: ReleaseId; readonly release: Release }> {
-    for (let id = this.document.latest; id !== null; ) {
+    for (let id = this.document.latest; id !== null;) {
       const release = await this.readRelease(id);
       if (release === null) return;
       yield { id, release };

@@ -88,7 +88,7 @@ export class OfficeStore {
   async store(batches: readonly SiteBatch[], sliceMs = SLICE_MS): Promise<Stored> {
     await this.#maybePruneMessages();
     const endMs = this.#clock.nowMs() + sliceMs;
-    for (const refusals: Refusals = new Map(); ; ) {
+    for (const refusals: Refusals = new Map(); ;) {
       const known = refusals.size;
       try {
         return await this.#store(batches, refusals, endMs);

@@ -118,7 +118,7 @@ async function* readPackets(client: Socket): AsyncGenerator<Packet> {
   reader.on("packet", (packet) => packets.push(packet));
   let [guard, isFirst] = [new FrameGuard(CONNECT_BYTES_MAX), true];
   for await (const chunk of client.iterator({ destroyOnReturn: false })) {
-    for (let bytes = guard.join(chunk); bytes.length > 0; ) {
+    for (let bytes = guard.join(chunk); bytes.length > 0;) {
       const taken = guard.take(bytes, guard.isBetweenPackets ? 1 : 0);
       if (taken === null) throw new Error("a packet is too large");
       // The parser throws, because nobody listens for its errors.

@@ -148,7 +148,7 @@ export const float = checked<number>("a number", Number.isFinite);
 export const int64 = checked<number | bigint>("a 64-bit integer", (value) =>
   typeof value === "bigint" ? BigInt.asIntN(64, value) === value : Number.isSafeInteger(value),
 );
-/** A string. A lone surrogate is written as U+FFFD, because cbor-x would write invalid UTF-8 and read it back as three characters. */
+/** A string. A lone surrogate is written as U+FFFD, in JSON as in CBOR, because UTF-8 cannot represent it. */
 export const text = codecOf((value: string) => string.read(value).toWellFormed(), string.read);
 export const bytes = codecOf(view.write, (wire) => ownBytes(view.read(wire)));
 

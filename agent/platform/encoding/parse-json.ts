@@ -4,7 +4,8 @@ import { TrivetError } from "../trivet-error.ts";
 /**
  * Parses JSON (RFC 8259) like `JSON.parse`, except that a signed 64-bit integer becomes a BigInt if a double would lose precision. The
  * slower `lossless-json` runs only if the text may contain such an integer or a `JsonReal`, or to locate a syntax error. `JSON.parse` cannot
- * be used to locate errors, because V8's messages vary between versions.
+ * replace it: V8 gives no position for an unexpected token, and a reviver that reads each number's source takes several times the time and
+ * twice the memory on a long list of numbers.
  *
  * An escaped lone surrogate, such as the `\ud83d` of a truncated emoji, becomes U+FFFD because UTF-8 cannot represent it.
  *

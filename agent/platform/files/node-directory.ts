@@ -127,7 +127,7 @@ class NodeFile implements DiskFile {
 }
 
 async function writeAll({ fd }: FileHandle, offset: number, bytes: Uint8Array): Promise<void> {
-  for (let done = 0; done < bytes.length; ) {
+  for (let done = 0; done < bytes.length;) {
     const written = await new Promise<number>((resolve, reject) => {
       write(fd, bytes, done, bytes.length - done, offset + done, (error, written) =>
         error === null ? resolve(written) : reject(error),

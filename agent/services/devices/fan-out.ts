@@ -77,7 +77,7 @@ export class FanOut {
     const { stream, scope } = this.#options;
     const { revision, limitBytes } = await stream.state({ level: "applied", timeoutMs: WAIT_MS });
     this.head ??= revision;
-    for (let bytes = 0; this.#receivers.size > 0 && !scope.isClosed; ) {
+    for (let bytes = 0; this.#receivers.size > 0 && !scope.isClosed;) {
       const { messages, lost, last } = await stream.read({
         after: this.head,
         waitMs: WAIT_MS,

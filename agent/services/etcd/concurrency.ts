@@ -47,7 +47,7 @@ export async function acquire(api: Api, stream: MessageStream, call: GrpcCall, k
   // If the key already existed, the client may hold the lock from an earlier call. A failure of this call must then not delete the key.
   let mayHold = rev !== put.revision;
   try {
-    for (const older = { ...range, maxCreateRevision: rev - 1, sortOrder: DESCEND, keysOnly: true }; ; ) {
+    for (const older = { ...range, maxCreateRevision: rev - 1, sortOrder: DESCEND, keysOnly: true }; ;) {
       const { revision, found } = await first(api, older, call);
       if (found === null) break;
       mayHold = false;
@@ -95,7 +95,7 @@ export async function leader(api: Api, request: Uint8Array, call: GrpcCall) {
 
 /** Sends the current leader, and then each new leader and each proclaimed value. */
 export async function observe(api: Api, stream: MessageStream, call: GrpcCall) {
-  for (const range = contendersFor((await receive(stream)).name); ; ) {
+  for (const range = contendersFor((await receive(stream)).name); ;) {
     let { revision, found } = await first(api, range, call);
     if (found !== null) await stream.send(api.withHeader(revision, LEADER_RESPONSE.encode({ kv: found })));
     for await (const { type, kv } of eventsAfter(api, revision, range, call)) {
@@ -122,7 +122,7 @@ async function first({ kv }: Api, range: Partial<pb.RangeRequest>, { timeoutMs }
 
 /** Yields the events in `range` after revision `after`. Ends if a compaction has removed some of them. Throws if the call is cancelled. */
 async function* eventsAfter({ kv }: Api, after: number, range: pb.KeyRange, { signal }: GrpcCall) {
-  for (let revision = after + 1; ; ) {
+  for (let revision = after + 1; ;) {
     signal.throwIfAborted();
     const page = await kv.changes({ range, revision, waitMs: WAIT_MS, signal });
     if (page.compactedRevision !== null) return;

@@ -109,7 +109,7 @@ async function hashKeys(
   const local = { level: "none", timeoutMs: call.timeoutMs } as const;
   const { revision } = HASH_REQUEST.decode(request);
   const at = revision > 0 ? Number(revision) : await kv.revision(local);
-  for (let from = ALL_KEYS.key, hash = 0; ; ) {
+  for (let from = ALL_KEYS.key, hash = 0; ;) {
     call.signal.throwIfAborted();
     const page = await kv.read({ kind: "kv-hash", at, from, hash }, local);
     invariant(page.kind === "kv-hash", "the response has the kind of the request");

@@ -75,7 +75,7 @@ async function readPages(request: Uint8Array, read: ReadPage): Promise<Range> {
   const chunks: Uint8Array[] = [];
   let { revision, response } = await read(request);
   const { count } = PAGE.decode(response);
-  for (let keys = 0, size = 0; ; ) {
+  for (let keys = 0, size = 0; ;) {
     const { kvs, ...ending } = PAGE.decode(response);
     chunks.push(response.subarray(0, response.length - PAGE.encode(ending).length));
     keys += kvs.length;

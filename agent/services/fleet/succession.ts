@@ -51,7 +51,7 @@ export function followSuccessions(roots: readonly KeyObject[], offered: readonly
   const used = new Set<(typeof all)[number]>();
   const keys = roots.map((root) => {
     const visited = new Set<unknown>();
-    for (let key = root; ; ) {
+    for (let key = root; ;) {
       const next = all.find(({ from, isSignedBy }) => from === idOfKey(key) && isSignedBy(key));
       if (next === undefined || visited.has(next)) return key;
       for (const set of [visited, used]) set.add(next);

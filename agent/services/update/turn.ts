@@ -67,8 +67,7 @@ export interface TurnOptions extends Pick<Context, "clock" | "random" | "logger"
 const POSTPONE_MS = { min: 60_000, max: 1_800_000, patchesMax: 86_400_000 };
 
 type Outcome =
-  | { readonly kind: "done" | "cancelled" }
-  | { readonly kind: "failed" | "postponed"; readonly why: string };
+  { readonly kind: "done" | "cancelled" } | { readonly kind: "failed" | "postponed"; readonly why: string };
 const REMOVED: Outcome = { kind: "failed", why: "the box was removed from the cluster during its turn" };
 type Stored = Awaited<ReturnType<typeof readState>>;
 

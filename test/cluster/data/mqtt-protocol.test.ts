@@ -484,7 +484,7 @@ t.test("the MQTT listener of one box", async (t) => {
       flips: fc.array(fc.tuple(fc.nat(), fc.nat(255)), { maxLength: 3 }),
     });
     const witness = await subscribed("fuzz/#", V5);
-    const all = fc.sample(conversation, { numRuns: parameter("RUNS", 600) });
+    const all = await fc.sample(conversation, { numRuns: parameter("RUNS", 600) });
     const talk = async ({ packets, flips, ...options }: (typeof all)[number], nth: number): Promise<void> => {
       const hello = { cmd: "connect", will, properties: { sessionExpiryInterval: 5 }, ...options } as const;
       const bytes = Buffer.concat([hello, ...packets].map((packet) => generate(packet, options)));

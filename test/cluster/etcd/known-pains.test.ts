@@ -177,7 +177,7 @@ t.test("known problems of other stores under Kubernetes", async (t) => {
       const some = await reader.range({ ...below("large"), limit: 11 });
       t.strictSame([keysOf(some), some.more, some.count], [all.slice(0, 11), true, all.length]);
       const pages: string[][] = [];
-      for (let { key } = below("large"), more = true; more; ) {
+      for (let { key } = below("large"), more = true; more;) {
         const page = await reader.range({ ...below("large"), key, limit: 10_000 });
         pages.push(keysOf(page));
         [key, more] = [Buffer.from(`${keysOf(page).at(-1)}\0`), page.more];

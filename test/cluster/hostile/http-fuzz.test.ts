@@ -173,7 +173,7 @@ t.test("an agent answers whatever it is sent", async (t) => {
   const statuses = new Map<number, number>();
 
   await fc.assert(
-    fc.asyncProperty(sent, async ({ method, path, query, headers, body }) => {
+    fc.property(sent, async ({ method, path, query, headers, body }) => {
       // Encode characters that are illegal in a URL, but keep the unusual ones that are legal.
       const target = encodeURI(`/${path.join("/")}`)
         .replace(/%25/g, "%")

@@ -30,7 +30,7 @@ t.test("MqttPackets finds the packets regardless of chunk boundaries", async (t)
     fc.constant(ping),
     fc.tuple(fc.string(), fc.nat(40_000)).map((of) => publish(...of)),
   );
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(packet, { maxLength: 6 }), fc.array(fc.nat(200_000)), (packets, cuts) => {
       const stream = Buffer.concat(packets);
       const bounds = [0, ...cuts.filter((cut) => cut < stream.length).sort((a, b) => a - b), stream.length];

@@ -132,7 +132,7 @@ for (const engine of ENGINES)
         value,
       }));
       for (let round = 0; !isOver; round++) {
-        const [drawn] = fc.sample(attack, { numRuns: 1, seed: SEED + round });
+        const [drawn] = await fc.sample(attack, { numRuns: 1, seed: SEED + round });
         if (drawn === undefined) continue;
         const { table, changes, isPartial, keepPurged, place, junk, bytes } = drawn;
         if (drawn.isNewTimeline) timeline = round.toString(16);

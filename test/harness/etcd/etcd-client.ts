@@ -115,7 +115,7 @@ export class Call {
     this.#chunks.push(chunk);
     this.#missingBytes -= chunk.length;
     if (this.#missingBytes > 0) return;
-    for (let rest = Buffer.concat(this.#chunks); ; ) {
+    for (let rest = Buffer.concat(this.#chunks); ;) {
       const end = PREFIX_BYTES + (rest.length < PREFIX_BYTES ? 0 : rest.readUInt32BE(1));
       this.#chunks = [rest];
       this.#missingBytes = end - rest.length;

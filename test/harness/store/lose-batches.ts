@@ -29,7 +29,7 @@ async function newestSegment(directory: string): Promise<WrittenSegment> {
     const path = join(directory, name);
     const image = await readFile(path);
     const batches: { offset: number; end: number }[] = [];
-    for (let at = 0; ; ) {
+    for (let at = 0; ;) {
       const batch = readBatch(image, number, at);
       if (batch.kind === "none") break;
       batches.push({ offset: batch.offset, end: batch.end });

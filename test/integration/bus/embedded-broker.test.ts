@@ -214,6 +214,29 @@ t.test("a silent connection is closed", async (t) => {
   });
 });
 
+t.test("a client of MQTT 5 is refused, and leaves nothing behind", async (t) => {
+  const broker = await openBroker(t);
+  const topic = presenceTopic(CLUSTER, nodeIdOf("f"));
+  const heard: string[] = [];
+  broker.subscribe(topic, (_, payload) => heard.push(payload.toString()) > 0);
+  const socket = await rawSocket(broker);
+  const packets = [
+    {
+      cmd: "connect",
+      protocolVersion: 5,
+      clean: true,
+      clientId: nodeIdOf("f"),
+      will: { topic, payload: "will" },
+    },
+    { cmd: "publish", topic, payload: "presence", retain: true },
+  ];
+  socket.write(Buffer.concat(packets.map((packet) => generate(packet, { protocolVersion: 5 }))));
+  const answer = Buffer.concat(await socket.toArray());
+  t.strictSame(answer, generate({ cmd: "connack", returnCode: 1, sessionPresent: false }));
+  await eventually("the broker has closed its end", () => broker.connections === 0);
+  t.strictSame(heard, []);
+});
+
 t.test("a forbidden action closes only that client's connection", async (t) => {
   const broker = await openBroker(t, { brokerRetainedMax: 2 });
   const witness = await rawClient(broker.url);
@@ -387,7 +410,7 @@ t.test("datagrams for the broker's own node, which bypass aedes", async (t) => {
   await t.test("keep a client alive that sends no ping", async (t) => {
     const { socket, heard } = await begin(t, {}, 2);
     // The broker waits for one and a half times the keep-alive.
-    for (const endMs = performance.now() + 3_500; performance.now() < endMs; ) {
+    for (const endMs = performance.now() + 3_500; performance.now() < endMs;) {
       socket.write(publish("more"));
       await eventually("it has come", () => heard.pop() === "more");
     }

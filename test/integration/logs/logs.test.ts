@@ -10,7 +10,7 @@ import {
 } from "node:fs";
 import { dirname, join } from "node:path";
 import { Readable } from "node:stream";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { t } from "tap";
 import { splitLines } from "../../../agent/platform/async/split-lines.ts";
 import { APP_BYTES_MAX, KEPT_MS, linkLogs, pruneLogs } from "../../../agent/privileged/addons/log-keeper.ts";
@@ -106,7 +106,7 @@ t.test("searchKeptLogs() finds what a search of all lines would", async (t) => {
     grep: fc.constantFrom("", "7 "),
     tail: fc.integer({ min: 1, max: 3_000 }),
   });
-  const property = fc.asyncProperty(queries, async (query) => {
+  const property = fc.property(queries, async (query) => {
     const wanted = all.filter(
       ({ atMs, text }) => atMs > query.afterMs && atMs <= query.untilMs && text.includes(query.grep),
     );

@@ -1,5 +1,5 @@
 import { setTimeout as delay } from "node:timers/promises";
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { t } from "tap";
 import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
@@ -512,7 +512,7 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         ),
       );
       const table = fc.oneof({ arbitrary: fc.constant("fuzz"), weight: 5 }, { arbitrary: text, weight: 1 });
-      const property = fc.asyncProperty(
+      const property = fc.property(
         fc.constantFrom(...sites),
         table,
         fc.array(payload),

@@ -24,7 +24,7 @@ t.test("watches on every node see each change once, even if they are slow or far
   const seenBy = async (nth: number, isSlow: boolean): Promise<readonly string[]> => {
     const { kv } = trio.get(nth);
     const seen: string[] = [];
-    for (let revision = 2; seen.length < 300; ) {
+    for (let revision = 2; seen.length < 300;) {
       const page: KvChanges = await kv.changes({ range: ALL, revision, waitMs: 5_000, signal });
       seen.push(...page.changes.map((change) => `${change.revision} ${Buffer.from(change.key)}`));
       revision = page.revision + 1;

@@ -204,7 +204,7 @@ t.test("pages of changes are small, from the feed and from the history", async (
   // The feed keeps only the last of them.
   for (const waitMs of [timeoutMs, 0]) {
     const pages: number[] = [];
-    for (let after = first - 1, seen = 0; seen < 8; ) {
+    for (let after = first - 1, seen = 0; seen < 8;) {
       const { changes, revision } = await objects.changes({ after, filter: {}, waitMs, signal });
       pages.push(changes.length);
       seen += changes.length;

@@ -187,7 +187,7 @@ t.test("a spare serves far more watches than the other nodes have slots for", as
   const keys = Array.from({ length: 1_000 }, (_, nth) => `key ${nth}`);
   const watches = keys.map(async (key) => {
     const range = { key: Buffer.from(key), rangeEnd: Buffer.from("z") };
-    for (let revision = first; ; ) {
+    for (let revision = first; ;) {
       const page = await kv.changes({ range, revision, waitMs: DEADLINE_MS, signal });
       if (page.changes.length > 0) return page.changes.map((change) => Buffer.from(change.key)).join();
       revision = page.revision + 1;

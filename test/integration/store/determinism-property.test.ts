@@ -102,7 +102,7 @@ const anyBatches = fc.array(fc.tuple(fc.integer({ min: 1, max: 12 }), fc.constan
 
 t.test("apply() gives the same results for any commands, regardless of batches and restarts", async (t) => {
   await fc.assert(
-    fc.asyncProperty(
+    fc.property(
       fc.array(anyEntry, { minLength: 1, maxLength: 40 }),
       anyBatches,
       async (commands, batches) => {

@@ -82,7 +82,7 @@ function copyFiles(t: Test, directory: string): string {
 }
 
 function scrub(file: DatabaseFile): void {
-  for (let page: number | null = 1; page !== null; ) page = file.pages.scrub(page).next;
+  for (let page: number | null = 1; page !== null;) page = file.pages.scrub(page).next;
 }
 
 /** Runs every page check and returns the findings. */

@@ -40,7 +40,7 @@ export async function applyInBatches(
 async function dryRun(node: StoreNode, next: readonly StoreEntry[]): Promise<void> {
   const commands = next.flatMap(({ command }) => (command === null ? [] : COMMAND.decode(command)));
   const writes = commands.filter((command) => isBatchOf("sql", command)).flatMap((batch) => batch.writes);
-  for (let rest = [...writes, ...writes.toReversed()]; rest.length > 0; ) {
+  for (let rest = [...writes, ...writes.toReversed()]; rest.length > 0;) {
     const { passed, error } = await node.dryRunBatch(batchOf(node.store.applied.index + 1, rest));
     if (error !== null) throw error;
     rest = rest.slice(passed);

@@ -70,7 +70,7 @@ class Subject {
   }
 
   scrub(): void {
-    for (let page: number | null = 1; page !== null; ) page = this.#file.pages.scrub(page).next;
+    for (let page: number | null = 1; page !== null;) page = this.#file.pages.scrub(page).next;
   }
 
   /** The findings since the last call, including those of instances that have crashed since. */

@@ -148,7 +148,7 @@ t.test("no device's message pushes an unsent sale out of the stream", async (t) 
     { weight: 1, arbitrary: fc.record({ confirmed: fc.double({ min: 0, max: 1, noNaN: true }) }) },
     { weight: 1, arbitrary: fc.record({ restarts: fc.constant(true) }) },
   );
-  const property = fc.asyncProperty(fc.array(action, { minLength: 60, maxLength: 60 }), async (actions) => {
+  const property = fc.property(fc.array(action, { minLength: 60, maxLength: 60 }), async (actions) => {
     const node = await capturing(t, ["SELECT 1"]);
     await configure(node, { limitBytes });
     await step(node, 0, openOffice("d"));

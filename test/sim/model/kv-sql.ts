@@ -16,8 +16,7 @@ export type KvOperation =
 
 /** Adds a value to the list that a key holds, with commas between the values. */
 export type ModelOperation =
-  | KvOperation
-  | { readonly kind: "append"; readonly key: string; readonly value: string };
+  KvOperation | { readonly kind: "append"; readonly key: string; readonly value: string };
 
 /** The statement that a client sends. Values are padded to `bytesMin`, because large writes take different code paths. */
 export function statementOf(operation: ModelOperation, bytesMin = 0): SqlStatement {

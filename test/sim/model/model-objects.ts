@@ -26,8 +26,7 @@ export interface HistoryLimits {
 type Packed<Item> = Omit<Item, "body"> & { readonly body: string };
 type Deletion = Extract<ObjectEvent, { readonly type: "delete" }>;
 type PackedEvent =
-  | Deletion
-  | { readonly revision: number; readonly type: "put"; readonly object: Packed<StoredObject> };
+  Deletion | { readonly revision: number; readonly type: "put"; readonly object: Packed<StoredObject> };
 
 export interface PackedObjects {
   readonly objects: readonly Packed<StoredObject>[];

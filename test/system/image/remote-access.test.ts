@@ -54,7 +54,7 @@ class Customer {
       () => true,
     );
     let longestMs = 0;
-    for (let isLast = false; !isLast; ) {
+    for (let isLast = false; !isLast;) {
       isLast = await Promise.race([ended, delay(1_000, false)]);
       const startMs = performance.now();
       await this.buy();

@@ -20,8 +20,8 @@ t.test("parseJson() matches JSON.parse(), also on the slow path", async (t) => {
     const rounded = JSON.stringify(value, (_, item) => (typeof item === "bigint" ? Number(item) : item));
     return digits.length === DEEP && rounded === JSON.stringify(JSON.parse(text));
   };
-  t.doesNotThrow(() => fc.assert(fc.property(fc.json({ maxDepth: 5 }), isSame)));
-  t.doesNotThrow(() =>
+  await t.resolves(fc.assert(fc.property(fc.json({ maxDepth: 5 }), isSame)));
+  await t.resolves(
     fc.assert(
       fc.property(
         fc.string({ unit: "binary" }).map((text) => JSON.stringify(text)),
@@ -65,7 +65,7 @@ t.test("parseJson() rejects what JSON.parse() rejects, and reports the position"
     })
     // Skip top-level commas: inside an array, a list of values is valid.
     .filter((text) => !/^[^"]*,/.test(text));
-  t.doesNotThrow(() => fc.assert(fc.property(nearlyJson, isSame), { numRuns: 2000 }));
+  await t.resolves(fc.assert(fc.property(nearlyJson, isSame), { numRuns: 2000 }));
 
   const places: readonly (readonly [string, RegExp])[] = [
     ["", /line 1, column 1\. JSON value expected but reached end of input\.$/],
@@ -105,7 +105,7 @@ t.test("parseJson() and writeJson() keep 64-bit integers exactly", async (t) => 
     const read = parseJson(`[${integer}]`) as JsonValue[];
     return BigInt(read[0] as bigint) === integer && writeJson(read) === `[${integer}]`;
   };
-  t.doesNotThrow(() => fc.assert(fc.property(int64, isKept)));
+  await t.resolves(fc.assert(fc.property(int64, isKept)));
   t.equal(parseJson("9007199254740991"), 9_007_199_254_740_991);
   t.equal(parseJson("9007199254740993"), 9_007_199_254_740_993n);
   // Beyond 64 bits it is a double, as it is in SQLite.
@@ -116,7 +116,7 @@ t.test("parseJson() and writeJson() keep 64-bit integers exactly", async (t) => 
 t.test("writeJson() writes what JSON.stringify() writes, indented or not", async (t) => {
   const isSame = (value: unknown, indent: number): boolean =>
     writeJson(value as JsonValue, indent) === JSON.stringify(value, null, indent);
-  t.doesNotThrow(() => fc.assert(fc.property(fc.jsonValue(), fc.constantFrom(0, 4), isSame)));
+  await t.resolves(fc.assert(fc.property(fc.jsonValue(), fc.constantFrom(0, 4), isSame)));
   t.equal(writeJson([Number.POSITIVE_INFINITY, Number.NEGATIVE_INFINITY, Number.NaN]), "[9e999,-9e999,null]");
 });
 

@@ -1,5 +1,4 @@
 import { once } from "node:events";
-import { createRequire } from "node:module";
 import { type AddressInfo, createServer } from "node:net";
 import t from "tap";
 import type { Bus } from "../../../agent/core/bus/bus.ts";
@@ -461,7 +460,7 @@ t.test(
     const b = await openBus("b", { seeds: [urlOf(a)] });
     t.teardown(() => Promise.all([a.close(), b.close()]));
     await meshed(a, b);
-    const { cache } = createRequire(import.meta.url)("mqtt-packet/numbers.js");
+    const { cache } = await import(new URL("numbers.js", import.meta.resolve("mqtt-packet")).href);
     t.equal(Object.keys(cache).length, 0);
   },
 );

@@ -33,7 +33,7 @@ t.test("ENVELOPE", async (t) => {
   const { encode, tryDecode } = ENVELOPE;
 
   await t.test("tryDecode() returns what encode() was given", async () => {
-    fc.assert(
+    await fc.assert(
       fc.property(envelope, (original) => {
         const decoded = tryDecode(encode(original));
         return decoded !== null && JSON.stringify(decoded) === JSON.stringify(original);
@@ -42,7 +42,7 @@ t.test("ENVELOPE", async (t) => {
   });
 
   await t.test("tryDecode() refuses every truncation, and anything appended", async () => {
-    fc.assert(
+    await fc.assert(
       fc.property(envelope, fc.nat(), (original, cut) => {
         const whole = encode(original);
         const longer = Buffer.concat([whole, Buffer.from([0])]);
@@ -52,12 +52,12 @@ t.test("ENVELOPE", async (t) => {
   });
 
   await t.test("tryDecode() never throws, whatever the bytes", async () => {
-    fc.assert(
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 200 }), (garbage) => tryDecode(garbage) === null),
       { numRuns: 2_000 },
     );
     const flips = fc.array(fc.tuple(fc.nat(), fc.integer({ min: 0, max: 255 })), { maxLength: 4 });
-    fc.assert(
+    await fc.assert(
       fc.property(envelope, flips, (original, changes) => {
         const mutated = Buffer.from(encode(original));
         for (const [at, value] of changes) mutated[at % mutated.length] = value;
@@ -78,7 +78,7 @@ t.test("a request rounds its times up, and a reply clips a long error message", 
 });
 
 t.test("ReplayWindow accepts each number once, like a set that forgets old numbers", async () => {
-  fc.assert(
+  await fc.assert(
     fc.property(
       fc.array(fc.integer({ min: 0, max: 400 }), { maxLength: 300 }),
       fc.nat(2 ** 40),
@@ -125,10 +125,10 @@ t.test("FrameGuard take() starts no more packets than allowed, and drops nothing
   const stream = fc
     .array(fc.nat(100), { maxLength: 20 })
     .map((lengths) => Buffer.from(lengths.flatMap(packet)));
-  fc.assert(
+  await fc.assert(
     fc.property(stream, fc.integer({ min: 1, max: 5 }), fc.nat(60), (bytes, packetsMax, chunkBytes) => {
       const guard = new FrameGuard(400);
-      for (let at = 0; at < bytes.length; ) {
+      for (let at = 0; at < bytes.length;) {
         const known = guard.packets;
         const taken = guard.take(bytes.subarray(at, at + 1 + chunkBytes), packetsMax) ?? 0;
         if (taken === 0 || guard.packets - known > packetsMax) return false;
@@ -144,7 +144,7 @@ const CONNACK = Buffer.of(0x20, 2, 0, 0);
 t.test("PacketReader read() skips only messages above the limit", async () => {
   const packet = (length: number, nth: number): Buffer => encodePublish("a", Buffer.alloc(length - 3, nth));
   const lengths = fc.array(fc.integer({ min: 128, max: 900 }), { maxLength: 8 });
-  fc.assert(
+  await fc.assert(
     fc.property(lengths, fc.array(fc.integer({ min: 1, max: 500 }), { minLength: 1 }), (sizes, cuts) => {
       const reader = new PacketReader(400);
       const packets = sizes.map(packet);
@@ -190,7 +190,7 @@ t.test("FrameGuard take() detects a packet above the limit however the stream is
     return [...head, ...new Array<number>(length).fill(0xff)];
   };
   const lengths = fc.array(fc.integer({ min: 0, max: 600 }), { maxLength: 8 });
-  fc.assert(
+  await fc.assert(
     fc.property(lengths, fc.array(fc.integer({ min: 1, max: 50 }), { minLength: 1 }), (sizes, cuts) => {
       const stream = Uint8Array.from(sizes.flatMap(packet));
       const guard = new FrameGuard(400);
@@ -249,9 +249,9 @@ t.test("presence", async (t) => {
   });
 
   await t.test("PRESENCE.tryDecode() never throws, whatever the bytes", async () => {
-    fc.assert(fc.property(fc.uint8Array(), (garbage) => PRESENCE.tryDecode(garbage) === null));
-    fc.assert(fc.property(fc.json(), (text) => PRESENCE.tryDecode(Buffer.from(text)) === null));
-    fc.assert(
+    await fc.assert(fc.property(fc.uint8Array(), (garbage) => PRESENCE.tryDecode(garbage) === null));
+    await fc.assert(fc.property(fc.json(), (text) => PRESENCE.tryDecode(Buffer.from(text)) === null));
+    await fc.assert(
       fc.property(fc.object(), (body) => {
         PRESENCE.tryDecode(Buffer.from(JSON.stringify({ format: 1, ...message, body })));
         return true;

@@ -74,7 +74,7 @@ t.test("ClusterCipher", async (t) => {
   introduce(b, a, A);
 
   await t.test("decrypts what was encrypted for it, and identifies the sender", async () => {
-    fc.assert(
+    await fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (body) => {
         const opened = b.decryptDatagram(encrypted(a, B, body));
         return typeof opened !== "string" && opened.from === A && opened.plain.equals(body);
@@ -264,14 +264,14 @@ t.test("ClusterCipher", async (t) => {
       const packet = Buffer.concat([which.subarray(0, at), insert, which.subarray(at + remove)]);
       return good.some((whole) => whole.equals(packet)) || isRefused(packet);
     });
-    t.doesNotThrow(() => fc.assert(garbled, { numRuns: 150_000 }));
+    await t.resolves(fc.assert(garbled, { numRuns: 150_000 }));
     const random = fc.property(
       fc.constantFrom(...good),
       fc.uint8Array({ maxLength: 80 }),
       fc.nat(49),
       (whole, bytes, kept) => isRefused(Buffer.concat([whole.subarray(0, kept), bytes])),
     );
-    t.doesNotThrow(() => fc.assert(random, { numRuns: 150_000 }));
+    await t.resolves(fc.assert(random, { numRuns: 150_000 }));
   });
 });
 

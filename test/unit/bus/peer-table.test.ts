@@ -72,7 +72,7 @@ t.test("PeerTable", async (t) => {
         return stateOf(all) === stateOf(few);
       });
     });
-    fc.assert(property, { numRuns: 1_000 });
+    await fc.assert(property, { numRuns: 1_000 });
     t.ok(skipped > 0);
   });
 
@@ -139,7 +139,7 @@ t.test("PeerTable", async (t) => {
         epoch: fc.integer({ min: 1, max: 3 }),
         lost: fc.boolean(),
       });
-      fc.assert(
+      await fc.assert(
         fc.property(fc.array(step, { maxLength: 40 }), (steps) => {
           const { table, events } = tableWithEvents();
           const lastMessages = new Map<string, { up: boolean; epoch: number }>();

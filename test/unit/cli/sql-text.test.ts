@@ -61,14 +61,14 @@ t.test("splitStatements() loses nothing, however the text is split", async (t) =
     if (/[-/*]$/.test(text.slice(0, cut))) return true;
     return JSON.stringify([...first.statements, ...second.statements]) === JSON.stringify(whole.statements);
   };
-  t.doesNotThrow(() => fc.assert(fc.property(fc.array(piece), fc.nat(), isWhole), { numRuns: 2000 }));
+  await t.resolves(fc.assert(fc.property(fc.array(piece), fc.nat(), isWhole), { numRuns: 2000 }));
   const isSameByLine = (pieces: readonly string[]): boolean => {
     const text = pieces.join("");
     const splitter = new StatementSplitter();
     const statements = text.split(/(?<=\n)/).flatMap((line) => splitter.take(line));
     return JSON.stringify({ statements, rest: splitter.rest }) === JSON.stringify(splitStatements(text));
   };
-  t.doesNotThrow(() => fc.assert(fc.property(fc.array(piece), isSameByLine), { numRuns: 2000 }));
+  await t.resolves(fc.assert(fc.property(fc.array(piece), isSameByLine), { numRuns: 2000 }));
 });
 
 t.test("isBlankSql() ignores comments", async (t) => {
@@ -78,7 +78,7 @@ t.test("isBlankSql() ignores comments", async (t) => {
 
 t.test("printable() neutralizes all terminal control sequences", async (t) => {
   const control = /[\p{Cc}\p{Bidi_Control}]/u;
-  t.doesNotThrow(() =>
+  await t.resolves(
     fc.assert(fc.property(fc.string({ unit: "binary" }), (text) => !control.test(printable(text)))),
   );
   t.equal(printable("a\tb\u001b[31m\u202e"), "a\\tb\\u001b[31m\\u202e");

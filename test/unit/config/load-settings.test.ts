@@ -111,7 +111,7 @@ t.test("loadSettings() has a default for everything", async (t) => {
 t.test("loadSettings() derives a node name from any host name", async (t) => {
   const pattern = /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/;
   const isNamed = (hostname: string): boolean => pattern.test(load({ machine: { hostname } }).name);
-  t.doesNotThrow(() => fc.assert(fc.property(fc.string(), isNamed)));
+  await t.resolves(fc.assert(fc.property(fc.string(), isNamed)));
 });
 
 t.test("loadSettings() prefers the flag, then the variable, then the file, then the default", async (t) => {
@@ -126,7 +126,7 @@ t.test("loadSettings() prefers the flag, then the variable, then the file, then 
     const expected = flag ? sources.flag : env ? sources.env : file ? sources.file : "box-7";
     return settings.name === expected;
   });
-  t.doesNotThrow(() => fc.assert(property));
+  await t.resolves(fc.assert(property));
 });
 
 t.test("loadSettings() treats an empty variable as unset", async (t) => {
@@ -307,7 +307,7 @@ t.test("loadSettings() keeps numbers within their range, whatever is written", a
       return value === undefined || (Number.isInteger(value) && Number(value) >= min && Number(value) <= max);
     };
     const texts = fc.oneof(fc.string(), fc.integer().map(String), fc.double().map(String));
-    t.doesNotThrow(() => fc.assert(fc.property(texts, isRead)), key);
+    await t.resolves(fc.assert(fc.property(texts, isRead)), key);
     t.equal(setting.kind.parse(String(min)), min);
     t.equal(setting.kind.parse(max), max);
     t.equal(setting.kind.parse(min - 1), undefined);
@@ -485,7 +485,7 @@ t.test("parseHostPort() is the inverse of formatHostPort()", async (t) => {
     const parsed = parseHostPort(formatHostPort({ host, port }));
     return parsed?.host === host.toLowerCase() || parsed?.host === host ? parsed.port === port : false;
   };
-  t.doesNotThrow(() => fc.assert(fc.property(host, fc.integer({ min: 0, max: 65_535 }), isInverse)));
+  await t.resolves(fc.assert(fc.property(host, fc.integer({ min: 0, max: 65_535 }), isInverse)));
 });
 
 t.test("parseHostPort() rejects invalid addresses", async (t) => {

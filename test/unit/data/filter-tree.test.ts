@@ -24,5 +24,5 @@ t.test("a tree finds the filters that match a topic, and is empty once they are 
           .join(" ")
     );
   });
-  t.doesNotThrow(() => fc.assert(property, { numRuns: 2_000 }));
+  await t.resolves(fc.assert(property, { numRuns: 2_000 }));
 });

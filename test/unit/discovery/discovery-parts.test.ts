@@ -37,7 +37,7 @@ t.test("decodeMessage() decodes the agents' messages, and nothing else", async (
 
 t.test("decodeMessage() survives any bytes", async () => {
   const sound = encodeAnnouncement(announced);
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(fc.tuple(fc.nat(sound.length - 1), fc.nat(255)), { maxLength: 6 }), (changes) => {
       const bytes = Buffer.from(sound);
       for (const [at, value] of changes) bytes[at] = value;

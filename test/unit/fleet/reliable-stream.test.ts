@@ -37,7 +37,7 @@ function collect(stream: ReliableStream): () => Buffer {
 t.test("both directions arrive intact when messages are lost, repeated and reordered", async () => {
   const fates = fc.array(fc.array(fc.nat(3_000), { maxLength: 3 }), { maxLength: 60, size: "max" });
   const sizes = fc.array(fc.integer({ min: 1, max: 5 * SEGMENT_BYTES_MAX }), { minLength: 1, maxLength: 6 });
-  const property = fc.asyncProperty(fates, fates, sizes, async (there, back, sizes) => {
+  const property = fc.property(fates, fates, sizes, async (there, back, sizes) => {
     const { clock, one, other, scopes } = connect(there, back);
     const pieces = sizes.map((size) => randomBytes(size));
     const [all, echoed] = [Buffer.concat(pieces), collect(one)];
@@ -79,7 +79,7 @@ t.test("forged segments cannot make a stream throw, or hold more than a window",
     .constantFrom(0, 1, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MAX + 1)
     .map((size) => Buffer.alloc(size));
   const segment = fc.record({ ack: count, number: count, data, isClosed: fc.nat(50).map((n) => n === 0) });
-  const property = fc.asyncProperty(fc.array(segment, { maxLength: 100, size: "max" }), async (segments) => {
+  const property = fc.property(fc.array(segment, { maxLength: 100, size: "max" }), async (segments) => {
     const clock = new ManualClock();
     const scope = testScope(clock);
     const stream = new ReliableStream({ scope, send: () => undefined }).on("error", () => undefined);

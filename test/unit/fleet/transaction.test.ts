@@ -21,7 +21,7 @@ type Story = Readonly<Partial<Record<Step, Outcome | "boot">>>;
 function run(story: Story): { readonly steps: string; readonly last: Transaction } {
   let transaction = newTransaction(BY_ROOT, MANIFEST, {}, "boot 0");
   const steps: Step[] = [];
-  for (let boots = 0; transaction.step !== "end"; ) {
+  for (let boots = 0; transaction.step !== "end";) {
     transaction = begin(transaction);
     const { step } = transaction;
     if (steps.at(-1) !== step) steps.push(step);
@@ -135,7 +135,7 @@ t.test("an installation always terminates, and never commits after a failure", a
     ...(["boot", "restart"] as const),
   );
   const worst = ATTEMPTS_MAX * 20;
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(outcome, { minLength: worst, maxLength: worst }), (outcomes) => {
       let transaction = newTransaction(BY_ROOT, MANIFEST, {}, "0");
       for (const [nth, each] of outcomes.entries()) {

@@ -307,7 +307,7 @@ t.test(
       flip,
     );
     const outcomes = { intact: 0, broken: 0 };
-    const property = fc.asyncProperty(fc.array(fate, { maxLength: 40, size: "max" }), async (fates) => {
+    const property = fc.property(fc.array(fate, { maxLength: 40, size: "max" }), async (fates) => {
       const left = [...fates];
       box.tamper = (frame) => left.shift()?.(frame) ?? [frame];
       const [data, chunks] = [randomBytes(40_000), [] as Buffer[]];

@@ -88,11 +88,11 @@ async function agrees<State, Input, Output>(
     return !expected && !isLinearizableByForce(prefix, model) && isLinearizableByForce(shorter, model);
   };
   const spoilt = drawnHistory(model, requests, { operationsMax: 7, isSpoilt: true });
-  fc.assert(fc.property(spoilt, isAgreed), { numRuns: runs });
+  await fc.assert(fc.property(spoilt, isAgreed), { numRuns: runs });
   t.comment(`${counts.good} good and ${counts.bad} bad histories`);
   t.ok(Math.min(counts.good, counts.bad) > runs / 10, "both verdicts were exercised");
   const sound = drawnHistory(model, requests, { operationsMax: 40, isSpoilt: false });
-  fc.assert(
+  await fc.assert(
     fc.property(sound, (history) => checkLinearizable(history, model).kind === "linearizable"),
     { numRuns: runs / 10 },
   );

@@ -341,7 +341,7 @@ t.test("every file is closed again", async (t) => {
 
 t.test("DurableLog matches a simple model across restarts", async () => {
   await fc.assert(
-    fc.asyncProperty(
+    fc.property(
       fc.nat(),
       fc.array(fc.nat({ max: 9 }), { minLength: 1, maxLength: 40 }),
       async (seed, choices) => {

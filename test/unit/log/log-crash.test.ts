@@ -47,7 +47,7 @@ async function live(
   steps: number,
 ): Promise<void> {
   const { log } = await openLog(directory);
-  for (let done = 0; done < steps && history.failures === 0; ) {
+  for (let done = 0; done < steps && history.failures === 0;) {
     const burst = Array.from({ length: 1 + randomInt(random, 4) }, () =>
       history.run(log, randomStep(random, history.newest)),
     );

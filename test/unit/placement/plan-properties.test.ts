@@ -51,11 +51,11 @@ t.test(
         },
       );
     await t.test("with up to 12 nodes", async () => {
-      fc.assert(drawClusters(12), { numRuns: RUNS });
+      await fc.assert(drawClusters(12), { numRuns: RUNS });
     });
     await t.test("with up to 1,000 nodes", async () => {
       // Shrinking a failing case would take hours.
-      fc.assert(drawClusters(1_000), { numRuns: Math.ceil(RUNS / 200), endOnFailure: true });
+      await fc.assert(drawClusters(1_000), { numRuns: Math.ceil(RUNS / 200), endOnFailure: true });
     });
   },
 );
@@ -150,7 +150,7 @@ function checkNoMajorityDomain(world: PlanWorld, able: readonly string[]): void 
 t.test("plan() on clusters that lose a node every minute", async (t) => {
   await t.test("keeps them writable at every moment, down to two", async () => {
     const losses = fc.array(fc.nat({ max: 1_000 }), { minLength: 12, maxLength: 12 });
-    fc.assert(
+    await fc.assert(
       fc.property(
         fc.integer({ min: 3, max: 10 }),
         losses,
@@ -188,7 +188,7 @@ t.test("plan() on clusters with flapping nodes", async (t) => {
         periodMs: fc.integer({ min: 6, max: 25 }).map((seconds) => seconds * 1_000),
         seed: fc.nat(),
       });
-      fc.assert(
+      await fc.assert(
         fc.property(flapping, ({ steady, restless, periodMs, seed }) => {
           const random = seededRandom(seed);
           const world = new PlanWorld();

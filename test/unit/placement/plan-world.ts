@@ -155,7 +155,7 @@ export class PlanWorld {
 
   /** Runs for `timeMs`, and calls `during` before each tick. */
   run(timeMs: number, during: () => void = () => undefined): void {
-    for (const endMs = this.nowMs + timeMs; this.nowMs < endMs; ) {
+    for (const endMs = this.nowMs + timeMs; this.nowMs < endMs;) {
       this.nowMs += this.tickMs;
       during();
       this.#tick();

@@ -120,7 +120,7 @@ t.test("computeScore() stays between 0 and 100, whatever was measured", async (t
       gains.every((gain) => gain >= 0 && gain <= 100)
     );
   };
-  t.doesNotThrow(() => fc.assert(fc.property(anyMeasures, isWithin), { numRuns: 2_000 }));
+  await t.resolves(fc.assert(fc.property(anyMeasures, isWithin), { numRuns: 2_000 }));
 });
 
 /** The measures for which more is better, and those for which it is worse. */
@@ -146,7 +146,7 @@ t.test("computeScore() never falls when one measure gets better", async (t) => {
         return sign * (after - before) >= 0;
       };
       const property = fc.property(anyMeasures, fc.double({ min: 1, max: 1_000, noNaN: true }), isMonotone);
-      t.doesNotThrow(() => fc.assert(property, { numRuns: 500 }), key);
+      await t.resolves(fc.assert(property, { numRuns: 500 }), key);
     }
   }
 });
@@ -164,7 +164,7 @@ t.test("computeScore() changes little when all measures are off by 5 %", async (
     ];
     return Math.abs(a - b) <= 3;
   };
-  t.doesNotThrow(() => fc.assert(fc.property(anyMeasures, noise, isSteady), { numRuns: 3_000 }));
+  await t.resolves(fc.assert(fc.property(anyMeasures, noise, isSteady), { numRuns: 3_000 }));
 });
 
 t.test("voteObstacles() says why a box must not vote, and what to do", async (t) => {
@@ -204,7 +204,7 @@ t.test("parseScoreNote() tolerates any note from another version", async (t) => 
     ["is running on battery", "is not eligible to vote (toString)"],
   );
   t.strictSame(parseScoreNote(undefined), NO_NOTE);
-  t.doesNotThrow(() =>
+  await t.resolves(
     fc.assert(fc.property(fc.anything(), (value) => parseScoreNote(value).score !== undefined)),
   );
 });

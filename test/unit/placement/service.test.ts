@@ -99,7 +99,7 @@ t.test("UPTIME_HISTORY tolerates any file content", async (t) => {
     const found = read(text);
     return found === null || Number.isFinite(summaryOf(found).runningMs + summaryOf(found).uncleanRestarts);
   };
-  t.doesNotThrow(() => fc.assert(fc.property(fc.oneof(fc.string(), fc.json()), isSafe)));
+  await t.resolves(fc.assert(fc.property(fc.oneof(fc.string(), fc.json()), isSafe)));
   t.equal(read('{"runMs":-1,"isRunning":true,"days":[]}'), null);
   t.match(read('{"runMs":1,"isRunning":true,"days":[null,{"day":0}]}'), { days: [] });
 });

@@ -85,7 +85,7 @@ t.test("decode() returns what encode() was given, for any combination of codecs"
   const survives = fc.property(samples, ({ codec, value }) =>
     isDeepStrictEqual(codec.decode(codec.encode(value)), value),
   );
-  t.doesNotThrow(() => fc.assert(survives, { numRuns: 2_000 }));
+  await t.resolves(fc.assert(survives, { numRuns: 2_000 }));
 });
 
 t.test("corrupt bytes are either malformed or a valid value, and never crash the reader", async (t) => {
@@ -95,7 +95,7 @@ t.test("corrupt bytes are either malformed or a valid value, and never crash the
     const decoded = codec.tryDecode(corrupt);
     if (decoded !== null) codec.encode(decoded);
   });
-  t.doesNotThrow(() => fc.assert(isHandled, { numRuns: 2_000 }));
+  await t.resolves(fc.assert(isHandled, { numRuns: 2_000 }));
 });
 
 t.test("an invalid value is rejected in both directions", async (t) => {

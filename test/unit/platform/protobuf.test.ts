@@ -57,11 +57,11 @@ t.test("decode() returns what encode() was given", async () => {
       marks: fc.array(fc.maxSafeInteger()),
       next: depth === 0 ? fc.constant(null) : fc.option(treeOf(depth - 1)),
     });
-  fc.assert(fc.property(treeOf(3), (value) => plain(TREE.decode(TREE.encode(value))) === plain(value)));
+  await fc.assert(fc.property(treeOf(3), (value) => plain(TREE.decode(TREE.encode(value))) === plain(value)));
 });
 
 t.test("invalid input is rejected as malformed, and causes no other error", async (t) => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.uint8Array(), (garbage) => {
       try {
         TREE.decode(garbage);

@@ -22,7 +22,7 @@ const message = fc.record({
 });
 
 t.test("strict() decodes what it has encoded, but no truncation and nothing appended", async () => {
-  fc.assert(
+  await fc.assert(
     fc.property(message, fc.nat(), (value, cut) => {
       const whole = MESSAGE.encode(value);
       const wrong = [whole.subarray(0, cut % whole.length), Buffer.concat([whole, Buffer.from([0])])];
@@ -51,7 +51,7 @@ t.test("strict() refuses other types, other encodings, and more than it can affo
 });
 
 t.test("strict() never throws from tryDecode(), whatever the bytes", async () => {
-  fc.assert(
+  await fc.assert(
     fc.property(fc.uint8Array({ maxLength: 50 }), (garbage) => void MESSAGE.tryDecode(garbage)),
     { numRuns: 2_000 },
   );

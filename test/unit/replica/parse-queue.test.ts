@@ -17,7 +17,7 @@ t.test("wait() gives timers a turn between two long texts, and does not hold up 
     await turns.wait(statements);
     order.push(name);
     // Simulate slow work.
-    for (const start = performance.now(); performance.now() < start + 3; );
+    for (const start = performance.now(); performance.now() < start + 3;);
   };
   await Promise.all([check("a", long), check("b", long), check("c", long), check("d", short)]);
   t.same(order, ["a", "d", "heartbeat", "b", "heartbeat", "c"]);

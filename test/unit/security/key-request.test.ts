@@ -109,7 +109,7 @@ t.test("neither side accepts a modified or forged message, and neither throws", 
       return bytes.equals(whole) || isRefused(bytes);
     },
   );
-  t.doesNotThrow(() => fc.assert(garbage, { numRuns: 5_000 }));
+  await t.resolves(fc.assert(garbage, { numRuns: 5_000 }));
 });
 
 t.test("a join token is a single string that contains everything needed", async (t) => {
@@ -122,7 +122,5 @@ t.test("a join token is a single string that contains everything needed", async 
   t.strictSame(parsed, { cluster: CLUSTER, members: token.members, brokers });
   t.ok(parsedKey && publicKeyOf(parsedKey).equals(publicKeyOf(key)));
   t.equal(parseJoinToken(text.slice(0, -2)), undefined);
-  t.doesNotThrow(() =>
-    fc.assert(fc.property(fc.base64String(), (word) => !parseJoinToken(`trivet-${word}`))),
-  );
+  await t.resolves(fc.assert(fc.property(fc.base64String(), (word) => !parseJoinToken(`trivet-${word}`))));
 });

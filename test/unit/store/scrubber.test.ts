@@ -29,7 +29,7 @@ function scrubScene(slices: number) {
   );
   /** Advances the time from timer to timer, and lets each slice finish before the next. */
   const pass = async (ms: number): Promise<void> => {
-    for (let leftMs = ms; leftMs > 0; ) {
+    for (let leftMs = ms; leftMs > 0;) {
       const stepMs = Math.min(leftMs, clock.nextTimerMs ?? leftMs);
       clock.advance(stepMs);
       leftMs -= stepMs;

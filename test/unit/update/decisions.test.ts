@@ -99,7 +99,7 @@ t.test("Kubernetes goes up one minor version at a time", async (t) => {
 
 t.test("withSoftware() gives each architecture the last artifact that runs on it", async (t) => {
   const architectures = ["arm64", "armhf", "amd64"];
-  fc.assert(
+  await fc.assert(
     fc.property(fc.array(fc.subarray(architectures), { maxLength: 5 }), (compatibles) => {
       const artifacts = compatibles.map((compatible, nth) => ({
         manifest: { ...MANIFEST, compatible },
@@ -148,7 +148,7 @@ t.test(
         rules: rules.map(([each, software]) => ({ for: each, set: { software } })),
       }),
     );
-    fc.assert(
+    await fc.assert(
       fc.property(document, document, (before, after) => {
         for (const step of prepareRollout({
           file: "a",

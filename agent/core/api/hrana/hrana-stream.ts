@@ -112,7 +112,7 @@ export class HranaStream {
     const statements = steps.map(({ stmt }) => this.#statementOf(stmt));
     /** Has no element for a step that was skipped. */
     const outcomes: (StatementResult | undefined)[] = [];
-    for (let at = 0; at < steps.length; ) {
+    for (let at = 0; at < steps.length;) {
       const condition = steps[at]?.condition;
       // Drivers make each step depend on the one before. Such a chain can go to the leader in one request.
       let end = at + 1;

@@ -78,7 +78,7 @@ async function* readTexts(
   const isForeign = from !== undefined && from > revision;
   let after = isForeign ? 0 : (from ?? revision);
   yield isForeign ? notice("lost", after, null) : notice("position", after);
-  for (let sentMs = clock.nowMs(); !signal.aborted; ) {
+  for (let sentMs = clock.nowMs(); !signal.aborted;) {
     const waitMs = Math.max(0, sentMs + PROGRESS_MS - clock.nowMs());
     const { messages, lost, last } = await stream.read({ after, waitMs, signal });
     after = last;

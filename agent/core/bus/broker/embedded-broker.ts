@@ -3,6 +3,7 @@ import type { AddressInfo, Server, Socket } from "node:net";
 import { Aedes, type AedesOptions } from "aedes";
 import type { Context } from "../../../platform/async/context.ts";
 import { systemErrorCode } from "../../../platform/files/directory.ts";
+import { invariant } from "../../../platform/invariant.ts";
 import { formatUrl, type ListenAddress } from "../../../platform/listen.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { createMemberServer, type NodeCertificate } from "../../tls/node-certificate.ts";
@@ -34,9 +35,11 @@ interface EmbeddedBrokerOptions extends Pick<Context, "clock" | "logger"> {
 const FORWARD_FREELY_BYTES = 64 * 1024;
 /** The SUBACK return code for a refused subscription (MQTT 3.1.1, 3.9.3). */
 const SUBSCRIPTION_REFUSED = 0x80;
+/** The CONNACK that refuses a version of the protocol [MQTT-3.1.2-2]. */
+const VERSION_REFUSED = Buffer.from([0x20, 2, 0, 1]);
 
-/** Exposes the private timer with which aedes disconnects a client that has been silent for too long [MQTT-3.1.2-24]. */
-type TimedClient = AedesClient & { readonly _keepaliveTimer?: NodeJS.Timeout | null };
+/** Exposes the private timer with which aedes disconnects a client that has been silent for too long [MQTT-3.1.2-24]. Null once closed. */
+type TimedClient = AedesClient & { readonly _keepaliveTimer: NodeJS.Timeout | null };
 
 /**
  * A very long heartbeat interval, which in effect disables a check in aedes. Every four heartbeats, aedes looks for brokers that have been
@@ -261,6 +264,7 @@ export class EmbeddedBroker implements Route {
 
   /** Called when aedes is about to accept a datagram for this node. */
   #noteDatagram(client: AedesClient, { topic, payload }: Message): void {
+    invariant(isTimed(client), "aedes no longer has _keepaliveTimer, so it would disconnect every busy node");
     this.#shortcuts.set(client.conn, { topic, client });
     const member = this.#access.member(client.conn);
     if (member !== null && typeof payload !== "string") this.#authors.set(payload, member.nodeId);
@@ -269,6 +273,11 @@ export class EmbeddedBroker implements Route {
   #accessHooks(): AedesOptions {
     return {
       preConnect: (client, connect, done) => {
+        // MQTT 5 would evade the limits: a clean session may outlive its connection, and a message's properties do not count as payload.
+        if (connect.protocolVersion === 5) {
+          client.conn.end(VERSION_REFUSED, () => done(new Error("MQTT 5 is not supported"), false));
+          return;
+        }
         const refusal = this.#access.refuseConnect(client.conn, connect);
         done(refusal, refusal === null);
       },
@@ -354,6 +363,10 @@ export class EmbeddedBroker implements Route {
     const fields = { client: client.id ?? "", reason: messageOf(error) };
     this.#options.logger.log("debug", "Disconnected an MQTT client.", fields);
   }
+}
+
+function isTimed(client: AedesClient): client is TimedClient {
+  return "_keepaliveTimer" in client;
 }
 
 function publishPacket(topic: string, payload: Buffer) {

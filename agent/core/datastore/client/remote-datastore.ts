@@ -189,7 +189,7 @@ export class RemoteDatastore implements Datastore {
     const { signal } = new AbortController();
     const refused = new Set<string>();
     let refusal: TrivetError | null = null;
-    for (let silenceMs = SILENCE_MS_MIN; ; ) {
+    for (let silenceMs = SILENCE_MS_MIN; ;) {
       if (deadline.hasPassed) throw noResponse(refusal);
       const nodeId = this.#chooseNode(refused);
       if (nodeId === null) {

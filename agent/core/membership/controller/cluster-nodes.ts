@@ -51,7 +51,7 @@ export class ClusterNodes {
   /** Lists the records in this node's replica, which may be stale. Rejects like `ObjectsService.list`. */
   async list(): Promise<readonly ClusterNode[]> {
     const nodes: ClusterNode[] = [];
-    for (let after: ObjectListOptions["after"]; ; ) {
+    for (let after: ObjectListOptions["after"]; ;) {
       const page = await this.#objects.list(after ? { ...LISTING, after } : LISTING);
       nodes.push(...page.objects.map(nodeOf));
       after = page.objects.at(-1);

@@ -78,7 +78,7 @@ interface OpenOptions extends Omit<Context, "scope">, Pick<Requester, "bus" | "s
 export async function openOrRepairStorage(options: OpenOptions): Promise<Storage> {
   const { open, data, onDamage } = options;
   // Repair each error only once. If it comes back afterwards, repeating the repair would not help.
-  for (const repaired = new Set<ErrorCode>(); ; ) {
+  for (const repaired = new Set<ErrorCode>(); ;) {
     try {
       return await open();
     } catch (error) {

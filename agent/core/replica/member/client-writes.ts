@@ -50,7 +50,7 @@ export class ClientWrites {
   }
 
   #find(from: number, to: number): boolean {
-    for (let next = from; next <= to; ) {
+    for (let next = from; next <= to;) {
       const entries = this.#log.entries(next, to, BYTES_MAX);
       if (entries.some((entry) => this.#isClientWrite(entry))) return true;
       next += entries.length;

@@ -360,7 +360,9 @@ export class Proposer {
     }
   }
 
-  #appendPassed(candidates: readonly Candidate[], { passed, error }: Verdict): void {
+  #appendPassed(candidates: readonly Candidate[], dryRun: Verdict): void {
+    const { error } = dryRun;
+    let { passed } = dryRun;
     for (const { request, stamp, writes } of candidates) {
       const verdict = passed < writes.length ? { passed, error } : { passed: writes.length, error: null };
       const proposed = this.#queue.settle(request, () => this.#append(request, stamp, verdict));

@@ -304,7 +304,7 @@ function resultOf({ result }: Applied): CommandResult | null {
 function mayBeInLog(log: ReadLog, { id, index }: Ticket): boolean {
   if (index + 1 < log.firstIndex) return true;
   const seed = Buffer.from(id, "hex");
-  for (let next = index + 1; next <= log.commitIndex; ) {
+  for (let next = index + 1; next <= log.commitIndex;) {
     for (const entry of log.entries(next, log.commitIndex, SEARCHED_BYTES)) {
       if (entry.kind === "command" && Buffer.from(entry.command).includes(seed)) return true;
       next += 1;

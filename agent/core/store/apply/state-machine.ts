@@ -306,7 +306,7 @@ export class StateMachine {
     this.app = this.#openApp(RESTORED_NAME);
     this.#isRestoring = true;
     // Scrub the whole file to compute its page checksums.
-    for (let page: number | null = 1; page !== null; ) page = this.app.file.pages.scrub(page).next;
+    for (let page: number | null = 1; page !== null;) page = this.app.file.pages.scrub(page).next;
     this.app.continueRestored(formats.keys(), index, timeMs);
     // Report a schema change to force a commit before the next entry. That commit renames `restored.db` to `app.db`.
     this.app.runner.noteSchemaChange();

@@ -6,12 +6,7 @@ import { crc32 } from "node:zlib";
 
 /** A blob, or text that is not UTF-8, is `hex`. In a row that is too large, a large value is `omitted`, and only its size in bytes remains. */
 export type RowValue =
-  | null
-  | number
-  | bigint
-  | string
-  | { readonly hex: string }
-  | { readonly omitted: number };
+  null | number | bigint | string | { readonly hex: string } | { readonly omitted: number };
 
 export type Row = Readonly<Record<string, RowValue>>;
 

@@ -220,10 +220,7 @@ export interface UpgradeCommand extends Timestamped {
 /** A read request other than SQL. It is plain data, so it can be sent both to the worker and over the bus. */
 export type StateRequest = ObjectReadRequest | KvReadRequest | HistoryRequest | StreamReadRequest;
 export type StateResponse =
-  | ObjectReadResponse
-  | KvReadResponse
-  | StreamReadResponse
-  | (KvPage & { readonly kind: "history" });
+  ObjectReadResponse | KvReadResponse | StreamReadResponse | (KvPage & { readonly kind: "history" });
 
 /** The response type that has the same `kind` as the request. */
 export type ResponseTo<Request extends { readonly kind: string }, Response = StateResponse> = Extract<
@@ -232,12 +229,7 @@ export type ResponseTo<Request extends { readonly kind: string }, Response = Sta
 >;
 
 export type Command =
-  | BatchCommand
-  | OpenSessionCommand
-  | ObjectsCommand
-  | LoadCommand
-  | ClockLeapCommand
-  | UpgradeCommand;
+  BatchCommand | OpenSessionCommand | ObjectsCommand | LoadCommand | ClockLeapCommand | UpgradeCommand;
 
 export type StatementResult =
   | {

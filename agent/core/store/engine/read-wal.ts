@@ -67,7 +67,7 @@ function* readFrames(file: number, framesMax: number): Generator<Frame, void, un
   const { restart, salts } = header;
   let { checksum } = header;
   const bytes = Buffer.from(new ArrayBuffer(FRAMES_PER_READ * FRAME_BYTES));
-  for (let frames = 0; frames < framesMax; ) {
+  for (let frames = 0; frames < framesMax;) {
     const read = fs.readSync(file, bytes, 0, bytes.length, HEADER_BYTES + frames * FRAME_BYTES);
     for (let at = 0; at + FRAME_BYTES <= read && frames < framesMax; at += FRAME_BYTES) {
       checksum = extendChecksum(checksum, bytes, at, 8);

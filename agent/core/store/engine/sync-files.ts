@@ -13,7 +13,7 @@ export function withFile<T>(path: string, flags: "r" | "r+" | "w", use: (file: n
 
 /** Fills `into` with the bytes at `offset`. The file must be long enough. */
 export function readWhole<Bytes extends Uint8Array>(file: number, into: Bytes, offset: number): Bytes {
-  for (let at = 0; at < into.length; ) {
+  for (let at = 0; at < into.length;) {
     const read = fs.readSync(file, into, at, into.length - at, offset + at);
     invariant(read > 0, "a file was truncated while it was read");
     at += read;
@@ -23,6 +23,6 @@ export function readWhole<Bytes extends Uint8Array>(file: number, into: Bytes, o
 
 /** Returns the offset after the written bytes. */
 export function writeWhole(file: number, bytes: Uint8Array, offset: number): number {
-  for (let at = 0; at < bytes.length; ) at += fs.writeSync(file, bytes, at, bytes.length - at, offset + at);
+  for (let at = 0; at < bytes.length;) at += fs.writeSync(file, bytes, at, bytes.length - at, offset + at);
   return offset + bytes.length;
 }

@@ -42,7 +42,7 @@ export function readSqlShape(sql: string, countMax?: number): SqlShape {
 /** Splits a text into its statements, verbatim and without the separating `;`. */
 export function splitStatements(all: SqlTokens): readonly string[] {
   const statements: string[] = [];
-  for (let rest = all; ; ) {
+  for (let rest = all; ;) {
     rest = rest.slice(skipSemicolons(rest, 0));
     if (rest.length === 0) return statements;
     const end = findEnd(rest, 0);

@@ -100,7 +100,7 @@ export class Outbox {
    */
   #makeRoom(account: Account, size: number, limitBytes: number): Exceeded | null {
     let cause: Exceeded | null = null;
-    for (const floor = this.bytes - 2 * size; this.bytes > floor; ) {
+    for (const floor = this.bytes - 2 * size; this.bytes > floor;) {
       // An account may always have one message, even if that exceeds its share.
       const share = this.#bytes.amountOf(account.name) === 0 ? 100 : account.share;
       const exceeded = this.#bytes.check({ ...account, share }, size, limitBytes);

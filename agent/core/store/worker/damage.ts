@@ -23,7 +23,7 @@ export async function scrubForever(
   await pause(clock, SCRUB_DELAY_MS, signal);
   for (let periodMs = 0; ; periodMs = SCRUB_PERIOD_MS) {
     for (const name of SNAPSHOT_FILES) {
-      for (let page: number | null = 1; page !== null; ) {
+      for (let page: number | null = 1; page !== null;) {
         const { next, pages } = await scrubSlice(name, page);
         page = next;
         slices[name] = Math.max(1, Math.ceil(pages / SCRUB_SLICE_PAGES));

@@ -63,9 +63,7 @@ export function storeWorkerUrl(): URL {
 
 /** A job for `runFileThread`, on database files that nothing else is changing. */
 export type FileJob =
-  | { readonly kind: "check"; readonly paths: readonly string[] }
-  | ExportOptions
-  | ValidateOptions;
+  { readonly kind: "check"; readonly paths: readonly string[] } | ExportOptions | ValidateOptions;
 
 export interface FileJobResults {
   readonly check: FileCheckResult;

@@ -232,7 +232,7 @@ export class FleetTable {
     condition: string,
     start: RowPlace = ["", 0],
   ): AsyncGenerator<readonly StoredRow[]> {
-    for (let [key, born] = start; ; ) {
+    for (let [key, born] = start; ;) {
       const found = await this.#transaction.query(
         `SELECT ${this.#selection} FROM ${this.sqlName} AS t WHERE site = ${quoteText(site)} AND (_key, _born) > (${quoteText(key)}, ${born})
           AND (${condition}) ORDER BY t._key, t._born LIMIT ${PAGE_ROWS}`,

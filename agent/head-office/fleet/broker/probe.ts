@@ -86,7 +86,7 @@ export class Probe {
   }
 
   async #repeat(timeoutMs: number, attempt: () => Promise<boolean>): Promise<boolean> {
-    for (const endMs = performance.now() + timeoutMs; this.#client.connected && performance.now() < endMs; )
+    for (const endMs = performance.now() + timeoutMs; this.#client.connected && performance.now() < endMs;)
       if (await attempt()) return true;
     return false;
   }

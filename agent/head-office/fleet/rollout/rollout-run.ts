@@ -138,7 +138,7 @@ export class RolloutRun {
     const soakMs = step.soakMs ?? this.#options.soakMs;
     const beganMs = performance.now();
     let soakEndMs = Number.POSITIVE_INFINITY;
-    for (let logged = ""; ; ) {
+    for (let logged = ""; ;) {
       const sites = await this.#poll(subject, (site, view) => {
         const first = this.#firstStepOf(site);
         if (first && first.version <= step.version) return [this.#evaluate(site, view, step, first)];

@@ -118,7 +118,7 @@ export class TreeCopy {
         length = fs.readSync(source, wanted, 0, Math.min(PIECE_BYTES, size - position), position);
         length = fs.readSync(target, present, 0, length, position);
         for (const [start, end] of findDifferences(wanted.subarray(0, length), present.subarray(0, length)))
-          for (let at = start; at < end; ) at += fs.writeSync(target, wanted, at, end - at, position + at);
+          for (let at = start; at < end;) at += fs.writeSync(target, wanted, at, end - at, position + at);
         yield;
       }
     } finally {

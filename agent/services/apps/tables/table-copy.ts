@@ -95,7 +95,7 @@ export class TableCopy {
   async #findPatches({ full, patch: newest }: List, fetch: Fetch): Promise<readonly Stage[]> {
     const steps: Stage[] = [];
     if (this.#state === "" || this.#linesDone(full.sha256) > 0) return [];
-    for (let [patch, to, bytesLeft] = [newest, full.sha256, full.bytes]; patch !== null; ) {
+    for (let [patch, to, bytesLeft] = [newest, full.sha256, full.bytes]; patch !== null;) {
       bytesLeft -= patch.bytes;
       if (bytesLeft <= 0 || steps.length === PATCHES_MAX) break;
       const bytes = await fetch(patch);

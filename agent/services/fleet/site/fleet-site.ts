@@ -256,7 +256,7 @@ export class FleetSite {
   /** Waits for the first connection attempt after a `join`. Resolves with null on success, or with the reason for the failure. */
   async linkFault(joinId: string): Promise<string | null> {
     const { clock } = this.#options;
-    for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs; ) {
+    for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs;) {
       const holder = [...(this.#health?.statuses.values() ?? [])].find((status) => status?.tried === joinId);
       if (holder) return holder.linkFault ?? null;
       await pause(clock, LINK_POLL_MS);

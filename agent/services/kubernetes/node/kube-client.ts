@@ -249,7 +249,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
   /** Loads the whole collection, and resolves with its resource version. */
   async #list(): Promise<string> {
     const kept = new Map<string, Kept>();
-    for (let from = ""; ; ) {
+    for (let from = ""; ;) {
       const path = this.#pathWith({ limit: this.#options.pageSize ?? PAGE, continue: from });
       const page = JSON.parse(await this.#options.client.request("GET", path));
       for (const object of page.items) this.#keep(kept, object);

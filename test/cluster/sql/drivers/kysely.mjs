@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { LibsqlDialect } from "@libsql/kysely-libsql";
-import { Kysely, Migrator } from "kysely";
+import { Kysely } from "kysely";
+import { Migrator } from "kysely/migration";
 import { atTwentyTills, CANCELLED, CONNECTION, LARGE, PHOTO } from "./shared.mjs";
 
 const db = new Kysely({ dialect: new LibsqlDialect({ ...CONNECTION, intMode: "bigint" }) });
