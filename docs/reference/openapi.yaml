@@ -3461,6 +3461,9 @@ components:
         - data-is-corrupt
         - a-database-page-is-corrupt
         - a-replica-has-diverged
+        - a-replica-was-replaced
+        - the-replicas-are-not-compared
+        - the-replicas-may-differ
         - a-node-is-rejoining
         - logs-conflict
         - a-backup-fails

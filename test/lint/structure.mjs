@@ -86,6 +86,7 @@ const FOLDERS = {
     layers: [".", "data", "controller", "lifecycle"],
     folders: [
       "core/status",
+      "core/store/data/types.ts",
       ...["core/store/data/objects.ts", "core/security/keys", "core/security/access-tokens.ts"],
       ...["core/datastore", "core/replica", "core/placement", "core/bus", "platform"],
     ],

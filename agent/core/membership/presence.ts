@@ -12,6 +12,7 @@ import type { KeyReport } from "../security/keys/cluster-keys.ts";
 import type { AgentStatus, MemberStatus } from "../status/agent-status.ts";
 import { announcedProblems, mayStandIn } from "../status/node-problems.ts";
 import type { Problem } from "../status/problems.ts";
+import type { Baseline } from "../store/data/types.ts";
 import type { OpenCluster } from "./cluster-merge.ts";
 import type { FoundingIntent } from "./founders.ts";
 import { announcedLeaders } from "./leader-requests.ts";
@@ -26,6 +27,7 @@ interface PresenceExtras {
   /** The IDs of the removed nodes that still know a valid key, oldest first. */
   readonly banned?: readonly string[];
   readonly founding?: FoundingIntent | null;
+  readonly baseline?: Baseline | null;
   /** See `Services.presence`. */
   readonly services?: Readonly<Record<string, object>>;
 }
@@ -67,7 +69,7 @@ export function buildPresence(
   announced: PresenceExtras = { placement: null, cluster: null, keys: null },
 ): PresenceBody {
   const problems = [...new Set(nodeProblems.map(({ id }) => id))];
-  const { placement, cluster, isAbsent = false, keys, banned = [], founding, services } = announced;
+  const { placement, cluster, isAbsent = false, keys, banned = [], founding, baseline, services } = announced;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const slow = members.flatMap(({ memberId, replication }) =>
     replication?.slow ? [[memberId, replication.slow]] : [],
@@ -86,6 +88,7 @@ export function buildPresence(
     ...(keys && { keys }),
     ...(banned.length > 0 && { banned: banned.slice(-BANNED_MAX) }),
     ...(founding && { founding }),
+    ...(baseline && { baseline }),
     // Spares learn the configuration only from this field; see `announcedMembers`.
     ...(raft.role === "leader" && { members: memberIdsOf(members) }),
   };

@@ -80,7 +80,12 @@ export class NodeStorage implements MemberStorage {
     owner: StoreOwner,
   ): Promise<Store> {
     const { data, logger, clock } = this.#options;
-    const options = { directory: data.path, logger, clock, ...owner };
+    // A node that cannot keep its wrong rows must still get the right ones.
+    const keepFiles = (): Promise<void> =>
+      data.keepDiverged().catch((reason: unknown) => {
+        logger.log("error", "Failed to keep the diverged databases in quarantine.", { reason });
+      });
+    const options = { directory: data.path, logger, clock, keepFiles, ...owner };
     try {
       if (data.damagedDatabases !== null) throw data.damagedDatabases;
       return await openSqliteStore(options);

@@ -120,6 +120,15 @@ export function findNodeProblems(state: {
   return problems;
 }
 
+/** The report ends by itself, because nobody logs in to dismiss it. The files stay in quarantine. */
+const REPLACED_MS = 14 * 86_400_000;
+
+/** Returns the problem of a node whose diverged replica was replaced `agoMs` ago, and is kept in `path`. */
+export function describeReplaced(name: string, path: string, agoMs: number): readonly Problem[] {
+  const text = `This node's database differed from the other replicas, and was replaced. The old one is in ${path}.`;
+  return agoMs < REPLACED_MS ? [createProblem("a-replica-was-replaced", name, text)] : [];
+}
+
 export interface ExceededQuota {
   readonly bytes: number;
   readonly quotaBytes: number;

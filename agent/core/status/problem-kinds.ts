@@ -183,6 +183,19 @@ export const PROBLEM_KINDS = {
     prevents: ["stand in", "lead"],
     remedy: REPAIRS_ITSELF,
   },
+  "a-replica-was-replaced": {
+    severity: "notice",
+    summary: "had a database that differed from the others, and has replaced it",
+    remedy: "Check the rows that were written during the last upgrade. The old database is in quarantine/.",
+  },
+  "the-replicas-are-not-compared": {
+    severity: "notice",
+    remedy: "Wait. The boxes compare their rows once they all run the same release.",
+  },
+  "the-replicas-may-differ": {
+    severity: "warning",
+    remedy: "Install the same release on all boxes. If they have it, read the leader's log.",
+  },
   "a-node-is-rejoining": {
     severity: "warning",
     summary: "is rejoining as a new member",

@@ -18,7 +18,7 @@ import { OBJECT_KEY, STATEMENTS } from "./data/codecs.ts";
 import { KV_METHODS } from "./data/kv.ts";
 import type { ObjectWrite } from "./data/objects.ts";
 import { STREAM_REQUEST } from "./data/stream-request.ts";
-import type { Command, LoadCommand, SessionGuard, Transcript, Write } from "./data/types.ts";
+import type { Command, LoadCommand, ObjectsCommand, SessionGuard, Transcript, Write } from "./data/types.ts";
 
 export const SEED_BYTES = 16;
 
@@ -77,6 +77,25 @@ export const COMMAND = union<Command>({
   "clock-leap": { timeMs: uint, ...UNSTAMPED["clock-leap"] },
   upgrade: { timeMs: uint, ...UNSTAMPED.upgrade },
 });
+
+/**
+ * Makes each store hash its rows as of this entry: see `Store.rowsHashAt`. It is a precondition that always holds, and not a new kind of
+ * command, so it needs no new format. A release that does not know its meaning applies it without effect.
+ */
+export const HASH_ROWS: UnstampedCommand<ObjectsCommand> = {
+  kind: "objects",
+  session: null,
+  writes: [{ kind: "require", key: { kind: "cluster", namespace: "", name: "hash-rows" }, revision: 0 }],
+};
+/** Its `writes` come last in an entry, after the leader's time and the session. */
+const HASH_ROWS_END = Buffer.from(list(objectWrite).encode(HASH_ROWS.writes));
+
+export function isHashRows(encoded: Uint8Array): boolean {
+  // This function runs for every entry, so it decodes only one that may match. The second byte encodes the kind, and 2 means `objects`.
+  if (encoded[1] !== 2 || !HASH_ROWS_END.equals(encoded.subarray(-HASH_ROWS_END.length))) return false;
+  const command = COMMAND.decode(encoded);
+  return command.kind === "objects" && command.writes.every(({ kind }) => kind === "require");
+}
 
 /** Returns the decoded command if it ends a load, and null otherwise. */
 export function endOfLoad(encoded: Uint8Array): LoadCommand | null {

@@ -3,6 +3,7 @@ import type { Changes, KvView, SpaceView } from "./data/kv.ts";
 import type { SnapshotStore, StoreSnapshot } from "./data/snapshot.ts";
 import type { StreamView } from "./data/stream.ts";
 import type {
+  Baseline,
   BatchCommand,
   CommandResult,
   DraftStatement,
@@ -164,6 +165,14 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore {
    * sent to another node. No file is left at `path` after an error.
    */
   backUp(path: string, options: BackupOptions): Promise<void>;
+  readonly baseline: Baseline;
+  /**
+   * Returns the hash of the replicated rows as of the entry at `index`, which must be the latest `HASH_ROWS`. Null until that entry is applied
+   * and the rows are hashed. Throws `failed` if there will be no hash, or if a snapshot has since replaced the rows.
+   */
+  rowsHashAt(index: number): Uint8Array | null;
+  /** Makes `index` the baseline, because the hash there has proved right. Rejects like `checkpoint`. */
+  confirmRows(index: number): Promise<void>;
   /** Like `openSnapshot`, but rejects with `store-busy` unless the snapshot includes everything applied so far. */
   openCurrentSnapshot(): Promise<StoreSnapshot>;
   /**

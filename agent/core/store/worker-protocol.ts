@@ -42,6 +42,7 @@ export interface WorkerMethods {
   unpin(): void;
   scrub(name: SnapshotFileName, page: number): ScrubbedSlice;
   acceptDamage(): void;
+  confirmRows(index: number): void;
   close(): void;
 }
 
@@ -161,6 +162,7 @@ export type StoreState = Pick<
   | "digest"
   | "configuration"
   | "terms"
+  | "baseline"
 >;
 
 /** The known result of a statement, by its entry, the position of its write in the batch, and its own position in that write. */

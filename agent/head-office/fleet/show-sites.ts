@@ -33,6 +33,13 @@ const BEHIND = createProblem(
   "site",
   "The site does not have the published documents.",
 );
+const HALF_UPGRADED = createProblem(
+  "the-replicas-are-not-compared",
+  "cluster",
+  "The boxes run different versions of SQLite, so their rows may differ.",
+);
+/** If a box with this release writes the report, it does not know that the others have a newer SQLite. */
+const UNAWARE_AGENT = "0.1.0";
 const SILENT = createProblem("a-site-does-not-report", "site", "The site is not responding.");
 const NO_REPORT = { ...SILENT, text: "The broker has no report from this site." };
 const UNREADABLE = {
@@ -126,7 +133,11 @@ export function summarizeSite(
   const isHijacked = report.trusts.some((key) => !keys.includes(key));
   const progress = isBehind && ["applied", "incomplete"].includes(report.state) ? "behind" : report.state;
   const state = isHijacked ? "hijacked" : progress;
+  const isHalfUpgraded =
+    report.agent === UNAWARE_AGENT &&
+    report.boxes.some(({ agent }) => agent !== null && agent !== UNAWARE_AGENT);
   const problems = worstFirst([
+    ...(isHalfUpgraded ? [HALF_UPGRADED] : []),
     ...(isHijacked ? [HIJACKED] : []),
     ...(hasAnswered ? [] : [SILENT]),
     ...report.problems,

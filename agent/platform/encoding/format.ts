@@ -8,7 +8,10 @@
  * - A node refuses data in a format newer than its own. A leader gives no replica to a node whose format is older than the cluster's.
  * - A new field must be optional and come last. An older node ignores the field, and so could apply an entry differently. Therefore, use a
  *   new command, command field or result only after the cluster's format has been raised.
- * - Code for a format stays only if a tagged release wrote that format, and is removed two releases later.
+ * - What a release has stored opens, whole, in every later build, unchanged or through a tested migration. So the code that reads a released
+ *   format is never removed. Format 1 is what commit fe4f2127 writes, and `test/fixtures/` has the proof.
+ *
+ * A newer SQLite is not a new format, although it may store other rows for the same entry: see `RowComparison`.
  */
 export const FORMAT = 1;
 

@@ -74,6 +74,8 @@ export interface ModelStoreOptions {
 
 /** The replicated state machine without SQLite: a few keys and values, objects, the key space, and what a crash does to them. */
 export class ModelStore implements Store {
+  /** All simulated boxes run one release, so their rows are never compared. */
+  readonly baseline = { sqlite: "model", index: 0 };
   readonly #options: ModelStoreOptions;
   readonly #files: ModelFiles;
   #applied: LogPosition;

@@ -8,7 +8,7 @@ import {
 import { summarizeSite } from "../../../agent/head-office/fleet/show-sites.ts";
 import { parseReport } from "../../../agent/services/fleet/site/report-format.ts";
 import { reportProblems } from "../../../agent/services/fleet/site/reported-problems.ts";
-import { SAMPLE_REPORT } from "../../harness/fleet/sample-report.ts";
+import { SAMPLE_REPORT, sampleBox } from "../../harness/fleet/sample-report.ts";
 
 t.test("reportProblems() leaves out remedies, and figures that keep changing", async (t) => {
   const problem = createProblem("a-node-is-unreachable", "n3", "n3 is unreachable (for 7 s).");
@@ -95,4 +95,21 @@ t.test("a problem that a site had before a rollout does not excuse a new one", a
     stage: "applying",
     reason: "New.",
   });
+});
+
+t.test("a half-upgraded site does not hold up the rollout that finishes its upgrade", async (t) => {
+  const mixed = createProblem("the-replicas-may-differ", "cluster", "Mixed.");
+  const sent = sentDocument("fleet", 1, Buffer.of());
+  t.equal(progressOf("0421", siteWith("applied", mixed), sent, []).stage, "good");
+});
+
+t.test("the desk sees a half-upgraded site whose report comes from a box with 0.1.0", async (t) => {
+  const problemsWith = (agent) => {
+    const site = siteWith("applied");
+    const report = { ...site.report, boxes: [sampleBox("n1"), { ...sampleBox("n2"), agent }] };
+    return summarizeSite("0421", { ...site, report }, { fleet: 1 }, []).problems.map(({ id }) => id);
+  };
+  t.strictSame(problemsWith("0.2.0"), ["the-replicas-are-not-compared"]);
+  t.strictSame(problemsWith("0.1.0"), []);
+  t.strictSame(problemsWith(null), []);
 });

@@ -28,8 +28,11 @@ import {
 import {
   copyToQuarantine,
   DATABASE_DATA,
+  type DivergedReplica,
+  findDiverged,
   freeSlot,
   LOG_DATA,
+  linkToQuarantine,
   moveToQuarantine,
   pruneQuarantine,
   removeSlot,
@@ -71,6 +74,7 @@ export class DataDirectory {
   #raft: Directory;
   #lostLog: TrivetError | null = null;
   #damagedDatabases: TrivetError | null = null;
+  #diverged: DivergedReplica | null = null;
   /** True if nothing has been quarantined since the last call of `pruneQuarantine`. */
   #isQuarantinePruned = false;
   #isRetired = false;
@@ -104,6 +108,7 @@ export class DataDirectory {
       const data = new DataDirectory(directory, raft, identity, lock, record);
       data.#lostLog = lostLog;
       data.#damagedDatabases = await readDamageNote(directory, DATABASES_DAMAGED);
+      data.#diverged = await findDiverged(directory.path);
       await writeNodeRecord(directory, record);
       return data;
     } catch (error) {
@@ -273,6 +278,17 @@ export class DataDirectory {
     return path;
   }
 
+  /** Keeps the closed databases in quarantine, because they differ from the other replicas and are about to be replaced. */
+  async keepDiverged(): Promise<void> {
+    await linkToQuarantine(this.path, await this.#newSlot());
+    this.#diverged = await findDiverged(this.path);
+  }
+
+  /** The newest replica that `keepDiverged` has kept, or null. */
+  get diverged(): DivergedReplica | null {
+    return this.#diverged;
+  }
+
   /** Records for the next start that the databases were found to be corrupt while in use. */
   async recordDamagedDatabases(reason: string): Promise<void> {
     this.#damagedDatabases = await writeDamageNote(this.#directory, DATABASES_DAMAGED, reason);
@@ -287,6 +303,7 @@ export class DataDirectory {
   async pruneQuarantine(): Promise<void> {
     if (this.#isQuarantinePruned) return;
     await pruneQuarantine(this.path);
+    this.#diverged = await findDiverged(this.path);
     this.#isQuarantinePruned = true;
   }
 

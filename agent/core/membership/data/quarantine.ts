@@ -1,4 +1,16 @@
-import { constants, cp, mkdir, open, readdir, rename, rm, rmdir, stat } from "node:fs/promises";
+import {
+  constants,
+  cp,
+  link,
+  mkdir,
+  open,
+  readdir,
+  rename,
+  rm,
+  rmdir,
+  stat,
+  writeFile,
+} from "node:fs/promises";
 import { join } from "node:path";
 import {
   sizeOnDisk,
@@ -19,6 +31,8 @@ const LEFT = "-left";
 const DIRECTORY_MODE = 0o700;
 /** The directory that holds a copy until it is complete. */
 const PARTIAL = "partial";
+/** An empty file of this name marks a slot that holds a diverged replica. */
+const DIVERGED = "diverged";
 
 export const LOG_DATA = ["raft", LOG_LOST.file] as const;
 /** The databases, their companion files, and the files of an incoming snapshot. */
@@ -115,6 +129,38 @@ export async function copyToQuarantine(
   await syncDirectory(parent);
   await syncDirectory(dataPath);
   return path;
+}
+
+/** A replica that was kept because it differed from the others. */
+export interface DivergedReplica {
+  readonly path: string;
+  readonly keptWallMs: number;
+}
+
+/**
+ * Durably keeps the closed databases in an unused slot, just before a snapshot replaces them. Hard links take no space or time, and leave
+ * the databases in place until then.
+ */
+export async function linkToQuarantine(dataPath: string, slot: number): Promise<void> {
+  const parent = join(dataPath, QUARANTINE);
+  const path = join(parent, String(slot));
+  await mkdir(path, { recursive: true, mode: DIRECTORY_MODE });
+  for (const name of ["app.db", "app.db-wal", "state.db", "state.db-wal"])
+    await unlessMissing(link(join(dataPath, name), join(path, name)));
+  await writeFile(join(path, DIVERGED), "");
+  for (const directory of [path, parent, dataPath]) await syncDirectory(directory);
+}
+
+/** Resolves with the newest replica that `linkToQuarantine` has kept, or null. */
+export async function findDiverged(dataPath: string): Promise<DivergedReplica | null> {
+  for (const slot of (await listSlots(dataPath)).toSorted(
+    (a, b) => Number.parseInt(b, 10) - Number.parseInt(a, 10),
+  )) {
+    const path = join(dataPath, QUARANTINE, slot);
+    const marker = await unlessMissing(stat(join(path, DIVERGED)));
+    if (marker !== null) return { path, keptWallMs: marker.mtimeMs };
+  }
+  return null;
 }
 
 function noBackupSpace(lackBytes: number): TrivetError {

@@ -8,6 +8,7 @@ import type { DiskState, DiskWatch } from "../../replica/disk-state.ts";
 import { DiskPressure } from "../../replica/health/disk-pressure.ts";
 import { canStore, MemberReports } from "../../replica/health/member-reports.ts";
 import { type ReplicaCensus, startCensus } from "../../replica/health/replica-census.ts";
+import { type ReplicaBaseline, RowComparison } from "../../replica/health/row-comparison.ts";
 import { StoreWatchdog } from "../../replica/health/store-watchdog.ts";
 import { ClientWrites } from "../../replica/member/client-writes.ts";
 import { committedPosition } from "../../replica/member/index-reads.ts";
@@ -19,6 +20,8 @@ import { refusalOverQuota } from "../../replica/proposal.ts";
 import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
 import { KeyRotation } from "../../security/keys/key-rotation.ts";
 import type { ClockState, ExceededQuota } from "../../status/node-problems.ts";
+import type { Problem } from "../../status/problems.ts";
+import type { Baseline } from "../../store/data/types.ts";
 import type { OpenCluster } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import type { ClusterPlanner, ClusterPlannerOptions } from "../controller/cluster-planner.ts";
@@ -28,6 +31,7 @@ import { confirmQuorum, handleRejoinRequests } from "../data/open-storage.ts";
 import { allMembers, findIncarnations, isAmong } from "../member-sets.ts";
 import { isAutomaticWrite, isInternalWrite } from "../own-kinds.ts";
 import { announcedResources, peersIn, replicaHolders } from "../presence.ts";
+import { announcedBaselines, describeUncompared } from "../replica-baselines.ts";
 import { ClockWatch, type ClockWatchOptions } from "./clock-watch.ts";
 import { upgradeFormatWhenAgreed } from "./cluster-format.ts";
 import { handleNewcomerRequests } from "./founding.ts";
@@ -82,6 +86,7 @@ export class Member {
   readonly #census: ReplicaCensus;
   readonly #writes: ClientWrites;
   readonly #clocks: ClockWatch;
+  readonly #comparison: RowComparison;
   #objectsVersion = 0;
   #peerEvents = 0;
 
@@ -126,6 +131,7 @@ export class Member {
       objectsVersion: () => this.#objectsVersion,
     };
     upgradeFormatWhenAgreed(parts);
+    this.#comparison = new RowComparison({ ...parts, baselines: () => this.#baselines() });
     replica.leadership.avoid((member) => {
       const report = reports.reports.get(member);
       return report !== undefined && !canStore(report);
@@ -167,6 +173,25 @@ export class Member {
       keys: new KeyRotation({ ...view, objects }),
     });
     this.#handleEvents();
+  }
+
+  get baseline(): Baseline {
+    return this.#options.store.baseline;
+  }
+
+  /** Says so if the replicas may have different rows. */
+  get comparisonProblems(): readonly Problem[] {
+    const { uncomparedMs } = this.#comparison;
+    return uncomparedMs === null ? [] : describeUncompared(this.#baselines(), uncomparedMs);
+  }
+
+  /** The baselines of the members that are up. A spare has no replica of its own. */
+  #baselines(): readonly ReplicaBaseline[] {
+    const { bus, clusterId, memberId: member } = this.#options;
+    const { raft, state } = this.replica;
+    const others = announcedBaselines(bus.peers(), clusterId);
+    if (!isAmong(member, raft.configuration)) return others;
+    return [{ member, isSound: state.isIntact, ...this.baseline }, ...others];
   }
 
   #watchClocks(): ClockWatch {

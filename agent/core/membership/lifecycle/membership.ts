@@ -11,7 +11,7 @@ import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
 import type { AgentScore, AgentStatus } from "../../status/agent-status.ts";
 import { describeHealth } from "../../status/health.ts";
-import { findNodeProblems } from "../../status/node-problems.ts";
+import { describeReplaced, findNodeProblems } from "../../status/node-problems.ts";
 import type { Problem } from "../../status/problems.ts";
 import type { Services } from "../../status/service.ts";
 import { buildStatus } from "../build-status.ts";
@@ -130,7 +130,7 @@ export class Membership {
       expect,
       size: this.#present?.openCluster?.size ?? announcedSize(bus.peers(), data.clusterId),
       nodeProblems,
-      serviceProblems,
+      serviceProblems: [...(this.#present?.comparisonProblems ?? []), ...serviceProblems],
       etcdSize: this.#lifecycle.member?.etcdSize,
       replica: this.#present?.replica.status() ?? null,
       peers: bus.peers(),
@@ -358,13 +358,14 @@ export class Membership {
       keys: keys.report,
       banned: keys.ring.revoked,
       founding: this.#lifecycle.foundingIntent,
+      baseline: this.#present?.baseline ?? null,
       services: services.presence(),
       nodeProblems: this.#nodeProblems(),
     };
   }
 
   #nodeProblems(): readonly Problem[] {
-    const { node, data, diskWatch, bus, services } = this.#options;
+    const { node, data, diskWatch, bus, services, clock } = this.#options;
     const { member, damage } = this.#lifecycle;
     const own = findNodeProblems({
       name: node.name,
@@ -376,7 +377,11 @@ export class Membership {
       time: member?.time ?? null,
       exceededQuota: member?.exceededQuota ?? null,
     });
-    return [...own, ...services.nodeProblems(node.name)];
+    const { diverged } = data;
+    const replaced = diverged
+      ? describeReplaced(node.name, diverged.path, clock.wallMs() - diverged.keptWallMs)
+      : [];
+    return [...own, ...replaced, ...services.nodeProblems(node.name)];
   }
 }
 

@@ -125,7 +125,7 @@ export class ReplicaState {
           "failed",
           `The snapshot at log entry ${position.index} is too old. Waiting for a newer one.`,
         );
-      await receiver.install();
+      await receiver.install({ keepsOld: request.reason === "diverged" });
       const configuration = placedConfiguration(manifest.configuration);
       const waitsForLog = restore({ ...position, configuration });
       // mark: replica: a snapshot was installed

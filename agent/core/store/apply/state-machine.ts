@@ -10,6 +10,7 @@ import type { PinnedState } from "../data/snapshot.ts";
 import { StatementError } from "../data/statement-error.ts";
 import { TIME_ZONE, TIME_ZONE_KEY, UTC } from "../data/time-zone.ts";
 import {
+  type Baseline,
   type Command,
   type EntryOutcome,
   isBatchOf,
@@ -26,6 +27,7 @@ import { findEngineInternals } from "../engine/engine-internals.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { entryBytes, type KnownResult, type StoreState, type WorkerOptions } from "../worker-protocol.ts";
 import { APP_SCHEMA, AppFile } from "./app-file.ts";
+import { openBaseline, saveBaseline } from "./baseline.ts";
 import { readSchemaTraits } from "./schema-traits.ts";
 import { STATE_SCHEMA, StateFile } from "./state-file.ts";
 
@@ -49,6 +51,7 @@ export class StateMachine {
   #isRestoring = false;
   readonly #state: StateFile;
   readonly #knownResults: readonly KnownResult[];
+  #baseline: Baseline;
   #applied: LogPosition;
   #lastTimeMs: number;
   /** The durable position of both files while they are pinned. */
@@ -79,6 +82,7 @@ export class StateMachine {
     if (options.pinnedAt !== null) this.setPin(options.pinnedAt);
     this.app.file.maybeShrinkLog();
     const [state, app] = this.files;
+    this.#baseline = openBaseline(state, app);
     this.#applied = earlier(app.committed, state.committed);
     this.#lastTimeMs =
       app.committed.index <= state.committed.index ? app.committedTimeMs : state.committedTimeMs;
@@ -112,6 +116,7 @@ export class StateMachine {
       digest: this.#digest,
       configuration,
       terms,
+      baseline: this.#baseline,
     };
   }
 
@@ -204,6 +209,12 @@ export class StateMachine {
       file.checkpoint();
     }
     return earlier(this.app.file.committed, this.#state.file.committed);
+  }
+
+  /** Commits, and makes the entry at `index` the baseline. */
+  confirmRows(index: number): void {
+    this.commit();
+    this.#baseline = saveBaseline(this.#state.file, { ...this.#baseline, index });
   }
 
   /** Checkpoints, and then keeps the files unchanged until the pin is released. */

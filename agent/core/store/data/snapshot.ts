@@ -63,9 +63,9 @@ export interface SnapshotReceiver {
    * Verifies the files, durably replaces the store's databases with them, and reopens the store. `Store.applied` becomes the snapshot's
    * position, which may be lower than before. Queries wait meanwhile. No `apply` may be pending.
    * After `failed` or `snapshot-failed`, nothing has changed. `store-failed` is fatal, and the next start finds either the old
-   * state or the new one.
+   * state or the new one. With `keepsOld`, the replaced databases are preserved for a person to examine.
    */
-  install(): Promise<void>;
+  install(options?: { readonly keepsOld?: boolean }): Promise<void>;
   /** Idempotent. Has no effect once `install` has started. */
   discard(): Promise<void>;
 }

@@ -306,3 +306,14 @@ export const NOTHING_CHANGED = {
 
 /** The outcome of an entry that has no command or was already applied. */
 export const NO_OUTCOME: EntryOutcome = { results: [], changes: NO_CHANGES, bytes: 0 };
+
+/** What a replica's rows can be trusted to be. Replicas whose baselines are equal and have an `index` need no comparison. */
+export interface Baseline {
+  /** The version of SQLite that applies entries now. */
+  readonly sqlite: string;
+  /**
+   * The entry at which the rows were last found to be right, or 0 for a replica that began empty. Null if anything but this version of
+   * SQLite may have written to the replica since.
+   */
+  readonly index: number | null;
+}

@@ -34,6 +34,8 @@ export interface ScrubbedSlice {
  * If another program opens the file (see `wasOpenedByOthers`), the file is trusted and the checksums are rebuilt.
  */
 export class PageGuard {
+  /** True if another program had opened the file when this object was created. That program may have changed rows. */
+  readonly wasOpenedByOthers: boolean;
   readonly #path: string;
   readonly #walPath: string;
   readonly #sums: PageSums;
@@ -52,7 +54,7 @@ export class PageGuard {
     if (origin === "damaged") this.#report(true, "the page checksums cannot be read");
     else if (origin !== "read" && this.#filePages() > 1)
       this.#reportRebuild(`the checksum file is ${origin === "foreign" ? "incompatible" : origin}`);
-    this.#maybeForget();
+    this.wasOpenedByOthers = this.#maybeForget();
     // Remove any WAL index that another program left. It matters only while that program has the database open.
     fs.rmSync(`${path}-shm`, { force: true });
     // The database is gone but its checksums remain, for example after an interrupted quarantine. They do not apply to the new file.

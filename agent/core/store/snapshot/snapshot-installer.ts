@@ -23,7 +23,7 @@ interface SnapshotInstallerOptions {
   /** Runs `checkFiles` in another thread. */
   readonly check: (paths: readonly string[]) => Promise<FileCheckResult>;
   /** Runs `swap` while the databases are closed. If `swap` rejects, the store fails permanently. */
-  readonly replaceFiles: (swap: () => Promise<void>) => Promise<void>;
+  readonly replaceFiles: (swap: () => Promise<void>, keepsOld: boolean) => Promise<void>;
   /** The result of `recoverInstall`. */
   readonly pendingInstall: LogPosition | null;
 }
@@ -65,7 +65,7 @@ export class SnapshotInstaller {
     }
     return {
       write: (name, offset, bytes) => staged.write(name, offset, bytes),
-      install: () => this.#install(staged, manifest.position),
+      install: ({ keepsOld = false } = {}) => this.#install(staged, manifest.position, keepsOld),
       discard: async () => {
         if (staged.isOpen) await this.#discard(staged);
       },
@@ -93,7 +93,7 @@ export class SnapshotInstaller {
     });
   }
 
-  async #install(staged: StagedFiles, position: LogPosition): Promise<void> {
+  async #install(staged: StagedFiles, position: LogPosition, keepsOld: boolean): Promise<void> {
     if (!staged.isOpen) throw snapshotGone("already installed or discarded");
     try {
       await staged.finish();
@@ -106,7 +106,7 @@ export class SnapshotInstaller {
     // Wait for any running `finishInstall`. Otherwise it could remove the marker that `installStaged` is about to write.
     await Promise.allSettled([this.#finishing]);
     // This step cannot be undone. A failure stops the store, and the next start recovers from the state on disk.
-    await this.#options.replaceFiles(() => installStaged(this.#options.directory, position));
+    await this.#options.replaceFiles(() => installStaged(this.#options.directory, position), keepsOld);
     this.pendingInstall = position;
     this.#isReplacing = false;
     this.#staged = null;

@@ -6,9 +6,14 @@ import type { Directory } from "../../../platform/files/directory.ts";
 import { NodeDirectory } from "../../../platform/files/node-directory.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { writeBackup } from "../backup/write-backup.ts";
-import { endOfLoad } from "../command.ts";
+import { endOfLoad, isHashRows } from "../command.ts";
 import { QUERIES_MAX, VACUUM_STEP_PAGES } from "../data/limits.ts";
-import type { SnapshotManifest, SnapshotReceiver, StoreSnapshot } from "../data/snapshot.ts";
+import {
+  SNAPSHOT_FILES,
+  type SnapshotManifest,
+  type SnapshotReceiver,
+  type StoreSnapshot,
+} from "../data/snapshot.ts";
 import type {
   BatchCommand,
   CommandResult,
@@ -22,6 +27,7 @@ import type {
   StateRequest,
   StoreEntry,
 } from "../data/types.ts";
+import { RowHashing } from "../snapshot/row-hashing.ts";
 import { SnapshotInstaller } from "../snapshot/snapshot-installer.ts";
 import { SnapshotSource } from "../snapshot/snapshot-source.ts";
 import { recoverInstall } from "../snapshot/swap-databases.ts";
@@ -55,6 +61,8 @@ interface SqliteStoreOptions extends Pick<Context, "clock" | "logger"> {
   readonly workerUrl?: URL;
   /** Access to `directory` for snapshots; the file system by default. */
   readonly files?: Directory;
+  /** Preserves the closed databases before a snapshot replaces them, if `SnapshotReceiver.install` asks for that. Must not reject. */
+  readonly keepFiles?: (() => Promise<void>) | undefined;
   /** Called if the store fails after it has opened. The failure is permanent: all calls then reject with the error. */
   readonly onFailed?: ((error: TrivetError) => void) | undefined;
 }
@@ -64,13 +72,16 @@ interface SqliteStoreOptions extends Pick<Context, "clock" | "logger"> {
  * Rejects with `store-failed`, or with `store-damaged` if the files are corrupt.
  */
 export async function openSqliteStore(options: SqliteStoreOptions): Promise<Store> {
-  const { directory, workerUrl = storeWorkerUrl(), onFailed } = options;
+  const { directory, workerUrl = storeWorkerUrl(), keepFiles, onFailed } = options;
   let store: SqliteStore;
   try {
     // Do not create a missing directory. If its disk is merely not mounted, this node would mistake itself for a new one.
     await access(directory);
     const files = options.files ?? (await NodeDirectory.open(directory));
-    store = new SqliteStore({ ...options, workerUrl, onFailed, files }, await recoverInstall(files));
+    store = new SqliteStore(
+      { ...options, workerUrl, keepFiles, onFailed, files },
+      await recoverInstall(files),
+    );
   } catch (error) {
     if (error instanceof TrivetError) throw error;
     throw storeFailed("store-failed", `unable to open ${directory}: ${messageOf(error)}`);
@@ -91,6 +102,7 @@ class SqliteStore extends StoreView implements Store {
   readonly #alarm: DamageAlarm;
   readonly #source: SnapshotSource;
   readonly #installer: SnapshotInstaller;
+  readonly #rows: RowHashing;
   #lastDraftId = 0;
   #scrubbing: Scope | undefined;
   #closed: Promise<void> | undefined;
@@ -123,7 +135,12 @@ class SqliteStore extends StoreView implements Store {
       directory: files,
       check: (paths) => runFileThread(workerUrl, clock, { kind: "check", paths }),
       pendingInstall,
-      replaceFiles: (swap) => this.#replaceFiles(swap),
+      replaceFiles: (swap, keepsOld) => this.#replaceFiles(swap, keepsOld),
+    });
+    const paths = SNAPSHOT_FILES.map((name) => join(options.directory, name));
+    this.#rows = new RowHashing({
+      openSnapshot: () => this.openSnapshot(),
+      hashFiles: () => runFileThread(workerUrl, clock, { kind: "hash", paths }),
     });
   }
 
@@ -151,7 +168,30 @@ class SqliteStore extends StoreView implements Store {
     this.#restartScrubbing();
   }
 
-  async apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]> {
+  apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]> {
+    const end = 1 + entries.findIndex(({ command }) => command !== null && isHashRows(command));
+    return end === 0 ? this.#apply(entries) : this.#applyAndHash(entries.slice(0, end), entries.slice(end));
+  }
+
+  /** Pins the files between the two lists of entries, so that the hash covers the first and none of the second. */
+  async #applyAndHash(
+    hashed: readonly StoreEntry[],
+    later: readonly StoreEntry[],
+  ): Promise<readonly CommandResult[]> {
+    const results = this.#apply(hashed);
+    this.#rows.start(hashed.at(-1)?.index ?? 0);
+    return (await Promise.all([results, later.length > 0 ? this.apply(later) : []])).flat();
+  }
+
+  rowsHashAt(index: number): Uint8Array | null {
+    return this.applied.index < index ? null : this.#rows.resultAt(index);
+  }
+
+  async confirmRows(index: number): Promise<void> {
+    await this.#call("confirmRows", index).result;
+  }
+
+  async #apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]> {
     this.#requireOpen();
     for (const { command } of entries) {
       const load = command && endOfLoad(command);
@@ -234,7 +274,7 @@ class SqliteStore extends StoreView implements Store {
     await snapshot.close();
     throw new TrivetError(
       "store-busy",
-      "An older snapshot is still being sent to another node. Try again later, or use another node.",
+      "An older snapshot is still being sent to another node, or compared with it. Try again later.",
     );
   }
 
@@ -301,11 +341,15 @@ class SqliteStore extends StoreView implements Store {
     this.#scrubbing = scope;
   }
 
-  async #replaceFiles(swap: () => Promise<void>): Promise<void> {
+  async #replaceFiles(swap: () => Promise<void>, keepsOld: boolean): Promise<void> {
     this.#requireOpen();
+    this.#rows.forget();
     this.#source.end("the source node installed a snapshot of its own");
+    // The newest entries may still be only in the worker's memory.
+    if (keepsOld) await this.checkpoint();
     await this.#worker.replaceFiles(async () => {
       this.forgetFiles();
+      if (keepsOld) await this.#options.keepFiles?.();
       await swap();
       this.#alarm.clear();
     });

@@ -28,6 +28,7 @@ export class StoreView implements StoreState {
   declare readonly digest: StoreState["digest"];
   declare readonly configuration: StoreState["configuration"];
   declare readonly terms: StoreState["terms"];
+  declare readonly baseline: StoreState["baseline"];
   readonly #listeners = new Set<ChangeListener>();
   /** Entries sent to the worker that SQLite has not committed yet. The list stays short, because the worker commits regularly. */
   #uncommitted: StoreEntry[] = [];

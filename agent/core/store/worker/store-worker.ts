@@ -23,6 +23,7 @@ import {
 import { SqliteError, StatementError } from "../data/statement-error.ts";
 import type { EntryOutcome } from "../data/types.ts";
 import { checkFiles } from "../engine/database-check.ts";
+import { hashRows } from "../engine/hash-rows.ts";
 import { loadSqliteWasm, type SqliteWasm, withMemoryLimit } from "../engine/sqlite-wasm.ts";
 import {
   callFailed,
@@ -101,6 +102,11 @@ class StoreWorker {
     },
     acceptDamage: () => {
       for (const { pages } of this.#machine.files) pages.accept();
+    },
+    confirmRows: (index) => {
+      this.#machine.confirmRows(index);
+      this.#reportCommitted();
+      this.#unsent.push({ kind: "checkpointed", state: this.#changedState() });
     },
     close: () => {
       this.#machine.close();
@@ -328,6 +334,8 @@ async function doFileJob(wasm: SqliteWasm, job: FileJob): Promise<FileJobResults
   switch (job.kind) {
     case "check":
       return checkFiles(wasm, job.paths);
+    case "hash":
+      return hashRows(wasm, job.paths);
     case "export":
       return exportDatabase(wasm, job);
     case "validate":

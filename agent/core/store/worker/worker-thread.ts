@@ -63,10 +63,14 @@ export function storeWorkerUrl(): URL {
 
 /** A job for `runFileThread`, on database files that nothing else is changing. */
 export type FileJob =
-  { readonly kind: "check"; readonly paths: readonly string[] } | ExportOptions | ValidateOptions;
+  | { readonly kind: "check"; readonly paths: readonly string[] }
+  | { readonly kind: "hash"; readonly paths: readonly string[] }
+  | ExportOptions
+  | ValidateOptions;
 
 export interface FileJobResults {
   readonly check: FileCheckResult;
+  readonly hash: Uint8Array;
   readonly export: ExportResult;
   readonly validate: ValidateResult;
 }
@@ -101,5 +105,5 @@ export async function runFileThread<Job extends FileJob>(
 
 function inputPaths(job: FileJob): readonly string[] {
   if (job.kind === "export") return [job.sqlPath, job.keysPath].filter((path) => path !== null);
-  return job.kind === "check" ? job.paths : [job.path];
+  return job.kind === "validate" ? [job.path] : job.paths;
 }

@@ -60,6 +60,8 @@ function findHarm(
   const isExcused = ({ id }: ReportedProblem): boolean =>
     // Anyone on the site's network can send messages with another key, and must not be able to undo a rollout that way.
     id === "nodes-use-different-keys" ||
+    // A slow update of the agent causes this, and only the rest of that update ends it.
+    id === "the-replicas-may-differ" ||
     // These are the business of an app's own rollout.
     id === "a-release-has-failed" ||
     id === "a-release-is-waiting" ||
