@@ -61,6 +61,8 @@ const STUBS = {
     static isLong = (value) => value instanceof Long;
     constructor(low, high, unsigned) { this.low = low; this.high = high; this.unsigned = unsigned; }
   };`,
+  // An `import` evaluates every export of a built-in module. This one's `WebSocket` would load undici and HTTP/2, which take 5 MiB.
+  "node:http": 'module.exports = process.getBuiltinModule("node:http");',
   // With DEBUG set, `mqtt` would print its packets, including passwords.
   debug: "module.exports = () => () => {};",
   // Optional native addons, of `pg`, `ws` and `systeminformation`.

@@ -14,3 +14,11 @@ t.test("a stack trace from the bundle can be mapped to the source", async (t) =>
     /\(agent\/main\.ts:(\d+)\)/.exec(execFileSync(process.execPath, args, { input, encoding: "utf8" })) ?? [];
   t.match(readFileSync(projectPath("agent/main.ts"), "utf8").split("\n")[Number(line) - 1], ".write(text)");
 });
+
+t.test("the program does not load undici, which only its imports of node:http would bring", async (t) => {
+  const list =
+    "--import=data:text/javascript,process.on('exit',()=>console.error(process.moduleLoadList.join()))";
+  const { stderr } = await runTrivet(["version"], { env: { NODE_OPTIONS: list } });
+  t.match(stderr, "NativeModule internal/http/server,");
+  t.notMatch(stderr, "undici");
+});
