@@ -44,8 +44,10 @@ t.test("a cluster key yields the same authority, which issues the same certifica
   const authority = new Authority(SECRET, "shop");
   const pinned = new X509Certificate(CERTIFICATE);
   t.equal(authority.authenticate(pinned), "324be2dea8bc44461b0233e51fa48902");
-  // Only the serial number before this part, and the signature after it, are random.
-  const fixedPart = ({ raw }: X509Certificate) => raw.subarray(32, 364);
+  // Only the serial number before this part, and the signature after it, are random, also in their length.
+  const algorithm = Buffer.from("300a06082a8648ce3d040302", "hex");
+  const fixedPart = ({ raw }: X509Certificate) =>
+    raw.subarray(raw.indexOf(algorithm), raw.lastIndexOf(algorithm));
   t.strictSame(fixedPart(new X509Certificate(authority.issue(IDENTITY, ALWAYS))), fixedPart(pinned));
 });
 
