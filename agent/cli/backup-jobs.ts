@@ -28,7 +28,7 @@ export function runBackupJob<Result>(
   let [step, repeats] = ["starting", 0];
   const follow = async (api: ApiAddress): Promise<Result> => {
     const silence = new AbortController();
-    const timer = setTimeout(() => silence.abort(), SILENCE_MS);
+    using timer = setTimeout(() => silence.abort(), SILENCE_MS);
     try {
       const request = { method, path: target, headers: {}, body: "", signal: silence.signal };
       const incoming = await sendRequest(api, { ...request, responseBytesMax: Infinity });
@@ -48,8 +48,6 @@ export function runBackupJob<Result>(
       }
     } catch (error) {
       if (isTrivetError(error)) throw error;
-    } finally {
-      clearTimeout(timer);
     }
     throw new TrivetError(
       "outcome-unknown",

@@ -35,15 +35,11 @@ export function canAsk(args: ParsedArguments): boolean {
 /** Shows the warning `what`, and rejects with `command-failed` unless the user types `name`. */
 export async function askToType(what: string, noun: string, name: string): Promise<void> {
   // The prompt goes to stderr, so that a person also sees it when the output is redirected.
-  const prompt = createInterface({ input: process.stdin, output: process.stderr });
-  try {
-    printNote(what);
-    const typed = await prompt.question(`Type the ${noun} (${printable(name)}) to continue: `);
-    if (typed.trim() !== name)
-      throw new TrivetError("command-failed", "The name does not match. Nothing was changed.");
-  } finally {
-    prompt.close();
-  }
+  using prompt = createInterface({ input: process.stdin, output: process.stderr });
+  printNote(what);
+  const typed = await prompt.question(`Type the ${noun} (${printable(name)}) to continue: `);
+  if (typed.trim() !== name)
+    throw new TrivetError("command-failed", "The name does not match. Nothing was changed.");
 }
 
 /** What a new cluster key breaks. */

@@ -151,24 +151,20 @@ async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: strin
   const { isSql, hasKeys } = wanted;
   const beside = await realpath(dirname(path));
   const parent = path !== "-" && (await isPrivateDirectory(beside)) ? beside : tmpdir();
-  const { directory, remove } = await createTemporaryDirectory(join(parent, ".trivet-"));
-  try {
-    const [sqlPath, backupPath] = [join(directory, "app.db"), join(directory, "backup")];
-    const raw = await download(api, wanted, "fmt=raw", sqlPath);
-    const keysPath = raw.lacksKeys && hasKeys && !isSql ? join(directory, "keys.db") : null;
-    if (keysPath !== null) await download(api, wanted, "only=etcd", keysPath);
-    const format = isSql ? "sql" : "database";
-    await writeBackup(
-      { sqlPath, keysPath, path: backupPath, format, bytes: raw.bytes, leaveBytes: 0 },
-      (job) => runFileThread(storeWorkerUrl(), systemClock, job),
-    );
-    const { size: bytes } = await stat(backupPath);
-    await rm(sqlPath);
-    await saveAs(path, createReadStream(backupPath));
-    return { bytes, lacksKeys: raw.lacksKeys && keysPath === null };
-  } finally {
-    await remove();
-  }
+  await using temporary = await createTemporaryDirectory(join(parent, ".trivet-"));
+  const { directory } = temporary;
+  const [sqlPath, backupPath] = [join(directory, "app.db"), join(directory, "backup")];
+  const raw = await download(api, wanted, "fmt=raw", sqlPath);
+  const keysPath = raw.lacksKeys && hasKeys && !isSql ? join(directory, "keys.db") : null;
+  if (keysPath !== null) await download(api, wanted, "only=etcd", keysPath);
+  const format = isSql ? "sql" : "database";
+  await writeBackup({ sqlPath, keysPath, path: backupPath, format, bytes: raw.bytes, leaveBytes: 0 }, (job) =>
+    runFileThread(storeWorkerUrl(), systemClock, job),
+  );
+  const { size: bytes } = await stat(backupPath);
+  await rm(sqlPath);
+  await saveAs(path, createReadStream(backupPath));
+  return { bytes, lacksKeys: raw.lacksKeys && keysPath === null };
 }
 
 /** Whether `directory` is safe from other users, such as the agent's user. SQLite would follow a symlink that they planted there. */
@@ -179,9 +175,8 @@ async function isPrivateDirectory(directory: string): Promise<boolean> {
   return dirname(directory) === directory || isPrivateDirectory(dirname(directory));
 }
 
-export interface TemporaryDirectory {
+export interface TemporaryDirectory extends AsyncDisposable {
   readonly directory: string;
-  readonly remove: () => Promise<void>;
 }
 
 /** Creates a temporary directory that is removed even if a signal terminates the process. */
@@ -194,7 +189,7 @@ export async function createTemporaryDirectory(
     cancel();
     return rm(directory, { recursive: true, force: true });
   };
-  return { directory, remove };
+  return { directory, [Symbol.asyncDispose]: remove };
 }
 
 /** The signals for Ctrl-C, `kill` and a closed terminal. */

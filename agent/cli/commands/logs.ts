@@ -186,7 +186,7 @@ async function* search(apis: readonly ApiAddress[], path: string): AsyncGenerato
 /** Rejects when the connection ends or falls silent. */
 async function* follow(apis: readonly ApiAddress[], path: string): AsyncGenerator<LogBatch> {
   const silence = new AbortController();
-  const timer = setTimeout(() => silence.abort(), 2 * (HEARTBEAT_MS + SEARCH_MS));
+  using timer = setTimeout(() => silence.abort(), 2 * (HEARTBEAT_MS + SEARCH_MS));
   const request = { method: "GET", path, headers: {}, body: "", signal: silence.signal };
   try {
     const [api, input] = await firstApi(apis, async (api) => {
@@ -200,8 +200,6 @@ async function* follow(apis: readonly ApiAddress[], path: string): AsyncGenerato
     }
   } catch (error) {
     if (isTrivetError(error)) throw error;
-  } finally {
-    clearTimeout(timer);
   }
   throw new TrivetError("unreachable", "The connection has ended. Run the command again, with --since.");
 }

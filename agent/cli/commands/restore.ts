@@ -137,12 +137,8 @@ function describeLoaded({ rows, keys }: Partial<Loaded>): string {
 
 /** Checks that the file is readable before the upload starts. A read error during the upload would be reported as an unknown outcome. */
 async function requireFile(path: string): Promise<void> {
-  const file = await open(path);
-  try {
-    if (!(await file.stat()).isFile()) throw new Error("not a regular file");
-  } finally {
-    await file.close();
-  }
+  await using file = await open(path);
+  if (!(await file.stat()).isFile()) throw new Error("not a regular file");
 }
 
 function unfinished(path: string): string {

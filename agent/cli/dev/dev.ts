@@ -118,13 +118,10 @@ async function superviseNodes(scope: Scope, cluster: DevCluster, show: ShowNodes
   const { plans, directory, flags, network } = cluster;
   const nodes: DevNode[] = [];
   scope.defer(() => Promise.all(nodes.map((node) => node.stop(STOP_DEADLINE_MS))));
-  let end: (failure?: DevNode) => void = () => undefined;
-  const ended = new Promise<DevNode | undefined>((resolve) => {
-    end = resolve;
-  });
-  for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) process.on(signal, () => end());
+  const { promise: ended, resolve: end } = Promise.withResolvers<DevNode | null>();
+  for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) process.on(signal, () => end(null));
   readKeys(scope, (key) => {
-    if (key === CTRL_C || key === "q") end();
+    if (key === CTRL_C || key === "q") end(null);
     else if (/^[1-9]$/.test(key)) nodes[Number(key) - 1]?.killOrStart();
   });
 

@@ -78,7 +78,7 @@ export class ScriptDatabase {
   async remove(): Promise<void> {
     // Close the database first, because Windows cannot remove a directory that contains an open file.
     this.#close();
-    await this.#temporary.remove();
+    await this.#temporary[Symbol.asyncDispose]();
   }
 
   #close(): void {
@@ -122,16 +122,12 @@ export async function* querySnapshot(
   sql: string,
   apis: readonly ApiAddress[],
 ): AsyncGenerator<SqlResult, void> {
-  const { directory, remove } = await createTemporaryDirectory();
-  try {
-    const path = join(directory, "copy.db");
-    await fetchBackup(apis, {}, path);
-    const wasm = await loadSqliteWasm();
-    wasm.timeZone = await fetchTimeZone(apis);
-    yield* readResults(new SqliteConnection(wasm, path, "read-only"), sql);
-  } finally {
-    await remove();
-  }
+  await using temporary = await createTemporaryDirectory();
+  const path = join(temporary.directory, "copy.db");
+  await fetchBackup(apis, {}, path);
+  const wasm = await loadSqliteWasm();
+  wasm.timeZone = await fetchTimeZone(apis);
+  yield* readResults(new SqliteConnection(wasm, path, "read-only"), sql);
 }
 
 /** Yields the rows of a query in one or more batches. Throws `SqliteError`. */

@@ -103,8 +103,8 @@ export class Observer {
         // As in nginx, 499 means that the client disconnected before the response.
         const status = outgoing.headersSent ? outgoing.statusCode : 499;
         const route = routeLabel(url, router.paths);
-        const counts = this.#requests.get(route) ?? new Map<number, number>();
-        this.#requests.set(route, counts.set(status, (counts.get(status) ?? 0) + 1));
+        const counts = this.#requests.getOrInsertComputed(route, () => new Map());
+        counts.set(status, (counts.get(status) ?? 0) + 1);
       });
     };
   }

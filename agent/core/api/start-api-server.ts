@@ -153,7 +153,7 @@ export async function startApiServer(options: ApiServerOptions): Promise<ApiServ
 
   scope.defer(async () => {
     watches.stop();
-    // `server.close` closes idle connections (since Node 19). Busy ones must be closed after their current response.
+    // `server.close` closes idle connections. Busy ones must be closed after their current response.
     for (const outgoing of unsent.running)
       if (!outgoing.headersSent) outgoing.setHeader("connection", "close");
     const timer = clock.setTimer(CLOSE_DEADLINE_MS, () => server.closeAllConnections());

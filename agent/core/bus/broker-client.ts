@@ -129,7 +129,7 @@ function notAcknowledging(): TrivetError {
 }
 
 /**
- * Makes `stream.pipe` pass the exceptions of its destination on to whoever emits `data`. Node 24's own `pipe` emits them as an error of the
+ * Makes `stream.pipe` pass the exceptions of its destination on to whoever emits `data`. Node's own `pipe` emits them as an error of the
  * destination instead. That stream is private to `mqtt` and has no listener, so the error would end the process.
  */
 function withThrowingPipe(stream: Duplex): Duplex {

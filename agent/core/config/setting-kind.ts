@@ -119,7 +119,7 @@ export const optionalTimeZone: SettingKind<string | null> = {
   placeholder: "ZONE",
   allowed: "the value must be a time zone name, such as Europe/Berlin or UTC",
   parse(found) {
-    // Reject offsets such as +02:00, which only newer versions of Node accept.
+    // Reject offsets such as +02:00, which `Intl` accepts although they are not in tzdata.
     if (typeof found !== "string" || !/^[A-Za-z]/.test(found)) return undefined;
     try {
       new Intl.DateTimeFormat("en", { timeZone: found });

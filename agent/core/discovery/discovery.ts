@@ -78,7 +78,7 @@ export class Discovery {
 
   /** Sets the node IDs of the cluster. The addresses of former members are forgotten. */
   setMembers(nodeIds: ReadonlySet<string>): void {
-    const former = [...this.#members].filter((nodeId) => !nodeIds.has(nodeId));
+    const former = [...this.#members.difference(nodeIds)];
     this.#known.forget(former);
     this.#mdns?.forget(former);
     this.#members = nodeIds;

@@ -160,8 +160,10 @@ export class Pings {
     const sentMs = Math.floor(nowMs);
     for (const to of votersOf(configuration)) {
       if (to === id || to === this.#leader) continue;
-      const voter = this.#voters.get(to) ?? { roundTrips: new RoundTrips(), writeMs: 0 };
-      this.#voters.set(to, voter);
+      const voter = this.#voters.getOrInsertComputed(to, () => ({
+        roundTrips: new RoundTrips(),
+        writeMs: 0,
+      }));
       voter.roundTrips.sent(sentMs, timing.heartbeatMs);
       outbox.sendAfterHardState({ kind: "ping-request", from: id, to, term, sentMs });
     }

@@ -1,6 +1,6 @@
 import { execFile } from "node:child_process";
 import { X509Certificate } from "node:crypto";
-import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import { mkdtempDisposable, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import {
@@ -89,7 +89,8 @@ function chainOf(leaf: DetailedPeerCertificate): readonly X509Certificate[] {
 /** Resolves with null if the chain is valid once it has started, and otherwise with the reason. Rejects if `openssl` gives no verdict. */
 async function verifyAtStart(chain: readonly X509Certificate[], authorities: string): Promise<string | null> {
   const atMs = Math.max(Date.now(), EARLIEST_MS, ...chain.map(({ validFrom }) => Date.parse(validFrom)));
-  const cwd = await mkdtemp(join(tmpdir(), "trivet-tls-"));
+  await using directory = await mkdtempDisposable(join(tmpdir(), "trivet-tls-"));
+  const cwd = directory.path;
   try {
     await writeFile(join(cwd, "roots.pem"), parseCertificates(authorities)?.join("") ?? "");
     await writeFile(join(cwd, "chain.pem"), chain.join(""));
@@ -104,7 +105,5 @@ async function verifyAtStart(chain: readonly X509Certificate[], authorities: str
     const [, verdict] = /^error \d+ at \d+ depth lookup: (.+)$/m.exec(messageOf(error)) ?? [];
     if (verdict === undefined) throw error;
     return untrusted(verdict);
-  } finally {
-    await rm(cwd, { recursive: true, force: true });
   }
 }

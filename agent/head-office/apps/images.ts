@@ -1,4 +1,4 @@
-import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { mkdir, mkdtempDisposable, readFile, writeFile } from "node:fs/promises";
 import { join, resolve } from "node:path";
 import { UsageError } from "../../cli/command.ts";
 import { showWhile } from "../../cli/transfer.ts";
@@ -166,39 +166,35 @@ async function copyImage(
 async function copyPlatform(source: string, platform: NonNullable<(typeof PLATFORMS)[string]>) {
   await mkdir(blobsDirectory(), { recursive: true });
   // skopeo renames each blob from here, so this must be on the cache's file system.
-  const layout = await mkdtemp(join(cacheDirectory(), "image-"));
-  try {
-    const { architecture, variant } = platform;
-    const overrides = [
-      "--override-os=linux",
-      `--override-arch=${architecture}`,
-      ...(variant ? [`--override-variant=${variant}`] : []),
-    ];
-    await runTool(
-      "skopeo",
-      "copy",
-      "--quiet",
-      ...overrides,
-      "--remove-signatures",
-      `--dest-shared-blob-dir=${blobsDirectory()}`,
-      source,
-      `oci:${layout}:image`,
-    );
-    const toBlob = ({ digest, size }: Descriptor): Blob => ({
-      sha256: digest.replace("sha256:", ""),
-      bytes: size,
-    });
-    const readJson = async (path: string) => JSON.parse(await readFile(path, "utf8"));
-    const [{ mediaType, digest, size }] = (await readJson(join(layout, "index.json"))).manifests;
-    const manifest = { mediaType, digest, size };
-    const { config, layers } = await readJson(pathOfBlob(toBlob(manifest)));
-    const own = await readJson(pathOfBlob(toBlob(config)));
-    return {
-      manifest,
-      architecture: String(own.architecture),
-      blobs: [manifest, config, ...layers].map(toBlob),
-    };
-  } finally {
-    await rm(layout, { recursive: true, force: true });
-  }
+  await using layout = await mkdtempDisposable(join(cacheDirectory(), "image-"));
+  const { architecture, variant } = platform;
+  const overrides = [
+    "--override-os=linux",
+    `--override-arch=${architecture}`,
+    ...(variant ? [`--override-variant=${variant}`] : []),
+  ];
+  await runTool(
+    "skopeo",
+    "copy",
+    "--quiet",
+    ...overrides,
+    "--remove-signatures",
+    `--dest-shared-blob-dir=${blobsDirectory()}`,
+    source,
+    `oci:${layout.path}:image`,
+  );
+  const toBlob = ({ digest, size }: Descriptor): Blob => ({
+    sha256: digest.replace("sha256:", ""),
+    bytes: size,
+  });
+  const readJson = async (path: string) => JSON.parse(await readFile(path, "utf8"));
+  const [{ mediaType, digest, size }] = (await readJson(join(layout.path, "index.json"))).manifests;
+  const manifest = { mediaType, digest, size };
+  const { config, layers } = await readJson(pathOfBlob(toBlob(manifest)));
+  const own = await readJson(pathOfBlob(toBlob(config)));
+  return {
+    manifest,
+    architecture: String(own.architecture),
+    blobs: [manifest, config, ...layers].map(toBlob),
+  };
 }

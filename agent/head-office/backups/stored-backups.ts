@@ -1,5 +1,5 @@
 import { existsSync } from "node:fs";
-import { mkdtemp, rm } from "node:fs/promises";
+import { mkdtempDisposable } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { UsageError } from "../../cli/command.ts";
@@ -37,9 +37,9 @@ export class StoredBackups {
   /** Calls `use`, and then removes restic's cache. Throws a `UsageError` if the fleet's directory lacks a key or a login. */
   static async with<T>(fleet: Fleet, site: string, use: (backups: StoredBackups) => Promise<T>): Promise<T> {
     const places = findPlaces(fleet, site);
-    const directory = await mkdtemp(join(tmpdir(), "trivet-backups-"));
-    return use(new StoredBackups(places, { directory, signal: AbortSignal.timeout(SITE_MS) })).finally(() =>
-      rm(directory, { recursive: true, force: true }),
+    await using cache = await mkdtempDisposable(join(tmpdir(), "trivet-backups-"));
+    return await use(
+      new StoredBackups(places, { directory: cache.path, signal: AbortSignal.timeout(SITE_MS) }),
     );
   }
 

@@ -34,15 +34,14 @@ export async function withKubernetesProxy<T>(
   });
   server.on("tlsClientError", (_error, socket) => socket.destroy());
   const url = formatUrl("https", LOOPBACK.host, await listenOn(server, LOOPBACK, "--site"));
-  const { directory, remove } = await createTemporaryDirectory();
+  await using temporary = await createTemporaryDirectory();
   try {
-    const path = join(directory, "kubeconfig");
+    const path = join(temporary.directory, "kubeconfig");
     const kubeconfig = buildKubeconfig(new Map([[site, url]]), ca, authority.issue({ user: "operator" }));
     await writeFile(path, formatYaml(kubeconfig), { mode: SECRET_MODE });
     return await use(path);
   } finally {
     server.close();
-    await remove();
   }
 }
 

@@ -1,7 +1,7 @@
 import { TrivetError } from "../trivet-error.ts";
 
 /**
- * Yields the lines of a stream that end in a line feed. `node:readline` has no limit, and from Node 24 on also splits at U+2028, which JSON
+ * Yields the lines of a stream that end in a line feed. `node:readline` has no limit, and also splits at U+2028, which JSON
  * does not escape. Throws `too-large` at a line of more than `bytesMax`.
  */
 export async function* splitLines(chunks: AsyncIterable<Buffer>, bytesMax: number): AsyncGenerator<string> {

@@ -126,7 +126,7 @@ export function convert<T, Stored>(
 
 /**
  * Returns bytes that are safe to keep. A small view of a large buffer is copied, because it would keep the whole buffer in memory.
- * The copy avoids Node's buffer pool for the same reason: there, a few bytes keep 8 KiB alive.
+ * The copy avoids Node's buffer pool for the same reason: there, a few bytes keep a whole block alive.
  */
 export function ownBytes<Bytes extends Uint8Array>(view: Bytes): Bytes | Buffer {
   if (view.buffer.byteLength <= 2 * view.byteLength) return view;

@@ -109,12 +109,8 @@ export function isOpenToOthers(mode: number): boolean {
 /** Makes the names in a directory durable (fsync(2)). */
 export async function syncDirectory(path: string): Promise<void> {
   if (!isPosix) return;
-  const directory = await open(path, constants.O_RDONLY | constants.O_DIRECTORY);
-  try {
-    await directory.sync();
-  } finally {
-    await directory.close();
-  }
+  await using directory = await open(path, constants.O_RDONLY | constants.O_DIRECTORY);
+  await directory.sync();
 }
 
 /** A synchronous `syncDirectory`, for the SQLite thread. */

@@ -64,13 +64,9 @@ export class ScratchDirectory {
 
   /** Reads at most `length` bytes from the start of a file. */
   async read(path: string, length: number): Promise<Buffer> {
-    const file = await open(path);
-    try {
-      const { buffer, bytesRead } = await file.read(Buffer.alloc(length), 0, length, 0);
-      return buffer.subarray(0, bytesRead);
-    } finally {
-      await file.close();
-    }
+    await using file = await open(path);
+    const { buffer, bytesRead } = await file.read(Buffer.alloc(length), 0, length, 0);
+    return buffer.subarray(0, bytesRead);
   }
 
   /** Does nothing if the file does not exist. */

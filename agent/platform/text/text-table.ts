@@ -30,8 +30,7 @@ export function drawTable(columns: readonly TextColumn[], cells: readonly (reado
 
 /** Returns the number of terminal cells that the text takes. A Japanese character takes two, and a combining accent none. */
 export function widthOf(text: string): number {
-  // Measure in pieces, because on Node 20 the time of `Intl.Segmenter` is quadratic: 100,000 characters would take many seconds.
-  return (text.match(/.{1,1000}/gsu) ?? []).reduce((width, piece) => width + stringWidth(piece), 0);
+  return stringWidth(text);
 }
 
 /** Returns the start of the text that fits into `widthMax` terminal cells. */

@@ -90,25 +90,21 @@ function parseLine(line: string, { pod, container }: KeptFile): LogLine | null {
 
 /** Yields the complete lines of a file in batches, the last batch first. containerd splits lines that are much shorter than a chunk. */
 async function* readBackwards(path: string): AsyncGenerator<readonly string[]> {
-  const file = await unlessMissing(open(path));
+  await using file = await unlessMissing(open(path));
   if (file === null) return;
-  try {
-    const { size, blocks } = await file.stat();
-    // The start of a very large file has been given back to the file system.
-    const floor = Math.max(0, size - Math.max(BLOCK_BYTES * blocks, KEPT_FILE_BYTES_MAX));
-    for (
-      let [end, bytes] = [size, CHUNK_BYTES.first];
-      end > floor;
-      bytes = Math.min(2 * bytes, CHUNK_BYTES.max)
-    ) {
-      const [start, buffer] = [Math.max(0, end - bytes), Buffer.allocUnsafe(bytes)];
-      const chunk = buffer.subarray(0, (await file.read(buffer, 0, end - start, start)).bytesRead);
-      // The start of the chunk belongs to a line that the next one has in full.
-      const skipped = start === 0 ? 0 : chunk.subarray(0, -1).indexOf("\n") + 1;
-      yield chunk.subarray(skipped).toString().split("\n").slice(0, -1);
-      end = start + skipped;
-    }
-  } finally {
-    await file.close();
+  const { size, blocks } = await file.stat();
+  // The start of a very large file has been given back to the file system.
+  const floor = Math.max(0, size - Math.max(BLOCK_BYTES * blocks, KEPT_FILE_BYTES_MAX));
+  for (
+    let [end, bytes] = [size, CHUNK_BYTES.first];
+    end > floor;
+    bytes = Math.min(2 * bytes, CHUNK_BYTES.max)
+  ) {
+    const [start, buffer] = [Math.max(0, end - bytes), Buffer.allocUnsafe(bytes)];
+    const chunk = buffer.subarray(0, (await file.read(buffer, 0, end - start, start)).bytesRead);
+    // The start of the chunk belongs to a line that the next one has in full.
+    const skipped = start === 0 ? 0 : chunk.subarray(0, -1).indexOf("\n") + 1;
+    yield chunk.subarray(skipped).toString().split("\n").slice(0, -1);
+    end = start + skipped;
   }
 }

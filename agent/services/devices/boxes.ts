@@ -116,9 +116,7 @@ export class Boxes {
 
   #queue(to: string | null, news: News): void {
     if (this.#outgoing.size === 0) this.#options.clock.defer(() => this.#flush());
-    const queued = this.#outgoing.get(to) ?? [];
-    this.#outgoing.set(to, queued);
-    queued.push(news);
+    this.#outgoing.getOrInsert(to, []).push(news);
     if (to === this.#options.nodeId) return;
     this.#outgoingBytes += "payload" in news ? sizeOf(news) : NEWS_BYTES;
     if (this.#outgoingBytes >= DATAGRAM_BYTES) this.#sendOthers();

@@ -175,7 +175,7 @@ export class Client {
     const allows = (topic: string): boolean => covers(grant, topic);
     const subscriber = new Subscriber(this.#context, { window, allows }, session, connection);
     this.#accepted = { session, grant, subscriber, clientId, window };
-    this.#hasNoLocal = [...session.subscriptions.values()].some(({ isNoLocal }) => isNoLocal);
+    this.#hasNoLocal = session.subscriptions.values().some(({ isNoLocal }) => isNoLocal);
     for (const filter of session.subscriptions.keys())
       void this.#join(filter, session.position, this.#accepted);
     connection.send({

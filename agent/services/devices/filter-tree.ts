@@ -11,9 +11,7 @@ export class FilterTree<Value> {
     let node: FilterTree<Value> = this;
     for (const level of filter.split("/")) {
       node.#children ??= new Map();
-      const child = node.#children.get(level) ?? new FilterTree();
-      node.#children.set(level, child);
-      node = child;
+      node = node.#children.getOrInsertComputed(level, () => new FilterTree());
     }
     node.#values ??= new Set();
     node.#values.add(value);

@@ -218,9 +218,8 @@ export class Group extends Outlet {
       const work = this.#queue[0];
       const needsTurn = isLarge(work.message);
       const hasRoom = ({ assigned, window }: Seat): boolean =>
-        assigned.size < window &&
-        !(needsTurn && [...assigned.values()].some(({ message }) => isLarge(message)));
-      const seat = [...this.#seats.values()].find(hasRoom);
+        assigned.size < window && !(needsTurn && assigned.values().some(({ message }) => isLarge(message)));
+      const seat = this.#seats.values().find(hasRoom);
       // If other groups of the token have all turns, the next announcement of a member makes this one try again.
       if (seat === undefined || (needsTurn && this.#turns.isFull)) break;
       if (needsTurn)

@@ -107,7 +107,7 @@ export class Subscriber implements Receiver {
   }
 
   get #weight(): number {
-    return [...this.#session.subscriptions.keys()].reduce((sum, filter) => sum + weightOf(filter), 0);
+    return this.#session.subscriptions.keys().reduce((sum, filter) => sum + weightOf(filter), 0);
   }
 
   get #searched(): number {

@@ -136,20 +136,16 @@ async function sendSnapshot(
     level: "linearizable",
     timeoutMs: call.timeoutMs,
   });
-  const file = await scratch.take(path);
-  try {
-    const hash = createHash("sha256");
-    let { size: remainingBytes } = await file.stat();
-    for await (const blob of file.createReadStream() as AsyncIterable<Buffer>) {
-      call.signal.throwIfAborted();
-      hash.update(blob);
-      remainingBytes -= blob.byteLength;
-      await send(blob, remainingBytes);
-    }
-    await send(hash.digest(), 0);
-  } finally {
-    await file.close();
+  await using file = await scratch.take(path);
+  const hash = createHash("sha256");
+  let { size: remainingBytes } = await file.stat();
+  for await (const blob of file.createReadStream() as AsyncIterable<Buffer>) {
+    call.signal.throwIfAborted();
+    hash.update(blob);
+    remainingBytes -= blob.byteLength;
+    await send(blob, remainingBytes);
   }
+  await send(hash.digest(), 0);
 }
 
 const ALARM = message({ memberId: int(1), alarm: int(2) });

@@ -220,7 +220,7 @@ export class Takeovers {
 
   /** True while any marked box may still be running its exclusive pods. */
   get isWaiting(): boolean {
-    return [...this.#marks.values()].some(({ endMs }) => this.#clock.nowMs() < endMs);
+    return this.#marks.values().some(({ endMs }) => this.#clock.nowMs() < endMs);
   }
 
   /** Null if the box is not marked. */

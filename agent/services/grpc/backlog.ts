@@ -59,10 +59,9 @@ export class Backlog {
 
   get #freshBytes(): number {
     const fromMs = this.#clock.nowMs() - FRESH_MS;
-    return [...this.#entries.values()].reduce(
-      (sum, { bytes, sinceMs }) => sum + (sinceMs > fromMs ? bytes : 0),
-      0,
-    );
+    return this.#entries
+      .values()
+      .reduce((sum, { bytes, sinceMs }) => sum + (sinceMs > fromMs ? bytes : 0), 0);
   }
 
   #evictWhile(mustGo: (sinceMs: number) => boolean): void {

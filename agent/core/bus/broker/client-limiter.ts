@@ -223,8 +223,7 @@ export class ConnectionQuota<Connection> {
     const share = this.#alwaysEvicts ? 0 : own + 1;
     const loser = this.#count < brokerConnectionsMax ? null : this.#takeFromLargest(share);
     if (loser === undefined) return connection;
-    const held = this.#held.get(address) ?? new Set();
-    this.#held.set(address, held.add(connection));
+    this.#held.getOrInsertComputed(address, () => new Set()).add(connection);
     this.#count += 1;
     return loser;
   }

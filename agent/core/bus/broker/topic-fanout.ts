@@ -20,7 +20,7 @@ export class TopicFanout {
   readonly #subscribers = new Map<string, Set<Deliver>>();
 
   on(filter: string, deliver: Deliver, done?: () => void): void {
-    this.#subscribers.set(filter, (this.#subscribers.get(filter) ?? new Set<Deliver>()).add(deliver));
+    this.#subscribers.getOrInsertComputed(filter, () => new Set()).add(deliver);
     done?.();
   }
 

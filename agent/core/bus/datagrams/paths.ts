@@ -112,13 +112,13 @@ export class PathHealth {
 
   /** Records that a datagram was sent on this path, and that a confirmation is expected. */
   sent(nodeId: string, path: number, nowMs: number): void {
-    const paths = this.#nodes.get(nodeId) ?? new Map<number, PathRecord>();
-    this.#nodes.set(nodeId, paths);
-    let record = paths.get(path);
-    if (record === undefined) {
-      record = { unconfirmedMs: null, sentMs: nowMs, confirmedMs: Number.NEGATIVE_INFINITY, slowestMs: 0 };
-      paths.set(path, record);
-    }
+    const paths = this.#nodes.getOrInsertComputed(nodeId, () => new Map());
+    const record = paths.getOrInsertComputed(path, () => ({
+      unconfirmedMs: null,
+      sentMs: nowMs,
+      confirmedMs: Number.NEGATIVE_INFINITY,
+      slowestMs: 0,
+    }));
     record.unconfirmedMs ??= nowMs;
     record.sentMs = nowMs;
   }

@@ -195,7 +195,7 @@ export class PeerTable {
   /** Recomputes `up` from the statements, and emits the resulting event. */
   #settle(record: PeerRecord, nowMs: number, changed: boolean): void {
     const wasUp = record.up;
-    record.up = [...record.statements.values()].some(isPresence);
+    record.up = record.statements.values().some(isPresence);
     if (wasUp !== record.up) record.suspect = false;
     if (wasUp && !record.up) record.downSinceMs = nowMs;
     const { nodeId } = record;

@@ -222,9 +222,7 @@ function settle(batch: readonly Waiting[], { result: [result], refusals = [] }: 
 }
 
 function groupByFlow(writes: readonly Waiting[]): readonly (readonly Waiting[])[] {
-  const groups = new Map<string, Waiting[]>();
-  for (const write of writes) groups.get(write.flow)?.push(write) ?? groups.set(write.flow, [write]);
-  return [...groups.values()];
+  return [...Map.groupBy(writes, ({ flow }) => flow).values()];
 }
 
 /** Rejects the writes whose deadline has passed, and returns the others. */

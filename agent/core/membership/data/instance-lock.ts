@@ -64,18 +64,14 @@ export async function lockDirectory(
 /** Listens on the socket file at `path`, replacing a stale one. Resolves with null if another process is listening on it. */
 async function listenInDirectory(directory: string, path: string): Promise<Server | null> {
   // Socket paths have a length limit, so go through the directory's file descriptor on Linux, and use a relative path elsewhere.
-  const handle = await open(directory);
-  try {
-    const short = isLinux ? `/proc/self/fd/${handle.fd}/${basename(path)}` : relative(process.cwd(), path);
-    if (Buffer.byteLength(short) > PATH_BYTES_MAX)
-      throw new TrivetError("cannot-start", `The path ${directory} is too long. Choose a shorter one.`);
-    const server = await listen(short);
-    if (server !== null || !(await isStale(short))) return server;
-    await rm(path, { force: true });
-    return await listen(short);
-  } finally {
-    await handle.close();
-  }
+  await using handle = await open(directory);
+  const short = isLinux ? `/proc/self/fd/${handle.fd}/${basename(path)}` : relative(process.cwd(), path);
+  if (Buffer.byteLength(short) > PATH_BYTES_MAX)
+    throw new TrivetError("cannot-start", `The path ${directory} is too long. Choose a shorter one.`);
+  const server = await listen(short);
+  if (server !== null || !(await isStale(short))) return server;
+  await rm(path, { force: true });
+  return await listen(short);
 }
 
 /** Listens on the socket address `path`. Resolves with null if the address is in use. */

@@ -180,12 +180,8 @@ async function syncAll(path: string): Promise<void> {
 }
 
 async function syncFile(path: string): Promise<void> {
-  const file = await open(path, "r+");
-  try {
-    await file.datasync();
-  } finally {
-    await file.close();
-  }
+  await using file = await open(path, "r+");
+  await file.datasync();
 }
 
 /**

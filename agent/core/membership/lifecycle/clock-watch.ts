@@ -224,7 +224,7 @@ export class ClockWatch {
   /** Waits for every peer, because the last one to respond may break a tie, or have the only synchronized clock. */
   #maybeEndDoubt(): void {
     if (!this.#doubt.isSet) return;
-    if ([...this.#others.values()].some(({ clock, hasFailed }) => clock === null && !hasFailed)) return;
+    if (this.#others.values().some(({ clock, hasFailed }) => clock === null && !hasFailed)) return;
     this.#doubt.cancel();
     this.#options.onDoubtEnded();
   }

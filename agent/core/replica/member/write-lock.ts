@@ -86,8 +86,8 @@ export class WriteLock {
   /** Queues a transaction of `client`, or a plain write if that is null. Calls `take` at the moment when it gets the lock. */
   #wait(client: string | null, deadline: Deadline, take: () => void): Promise<void> {
     return new Promise((resolve, reject) => {
-      const queue = client === null ? this.#writes : (this.#clients.get(client) ?? new Set());
-      if (client !== null) this.#clients.set(client, queue);
+      const queue =
+        client === null ? this.#writes : this.#clients.getOrInsertComputed(client, () => new Set());
       const leave = (): void => {
         timer.cancel();
         queue.delete(waiter);

@@ -95,54 +95,50 @@ const JOURNALED_ROUNDS = 3;
 const STATEMENT_BYTES_MAX = 256;
 
 export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
-  const connection = new SqliteConnection(wasm, ":memory:");
-  try {
-    const drawnBytes = findDrawnBytes(connection);
-    const limitsOffset = findLimits(connection);
-    const deferredOffset = findDeferredViolations(connection);
-    const flagsOffset = findFlags(connection);
-    const journal = findJournal(connection);
-    const resetCounters = findCounters(connection);
-    /** Replaces the flags in `mask`, and returns their previous values. */
-    const setFlags = ({ pointer }: SqliteConnection, mask: number, flags: number): number => {
-      const before = wasm.memory().readInt32LE(pointer + flagsOffset);
-      wasm.memory().writeInt32LE((before & ~mask) | flags, pointer + flagsOffset);
-      return before & mask;
-    };
-    const internals: EngineInternals = {
-      drawnBytes,
-      resetCounters,
-      deferredViolations: (target) =>
-        readCounter(target, deferredOffset) + readCounter(target, deferredOffset + IMMEDIATE_OFFSET),
-      switchForeignKeys(target, areChecked) {
-        setFlags(target, FLAG_FOREIGN_KEYS, areChecked ? FLAG_FOREIGN_KEYS : 0);
-      },
-      unguarded(target, run) {
-        const guards = setFlags(target, GUARDS, FLAG_IGNORE_CHECKS);
-        try {
-          return run();
-        } finally {
-          setFlags(target, GUARDS, guards);
-        }
-      },
-      setLimits(target) {
-        const limits = target.pointer + limitsOffset;
-        wasm.memory().writeInt32LE(VALUE_BYTES_MAX, limits + 4 * LIMIT_LENGTH);
-        wasm.memory().writeInt32LE(0, limits + 4 * LIMIT_ATTACHED);
-        setFlags(target, FLAG_DEFENSIVE, FLAG_DEFENSIVE);
-      },
-      journal,
-    };
-    internals.setLimits(connection);
-    const run = (sql: string): void => connection.run(sql);
-    requireFailure(`SELECT zeroblob(${VALUE_BYTES_MAX + 1})`, SQLITE_TOOBIG, run);
-    requireFailure("ATTACH ':memory:' AS other", SQLITE_ERROR, run);
-    connection.run("CREATE VIRTUAL TABLE words USING fts5 (a)");
-    requireFailure("DELETE FROM words_data", SQLITE_ERROR, run);
-    return internals;
-  } finally {
-    connection.close();
-  }
+  using connection = new SqliteConnection(wasm, ":memory:");
+  const drawnBytes = findDrawnBytes(connection);
+  const limitsOffset = findLimits(connection);
+  const deferredOffset = findDeferredViolations(connection);
+  const flagsOffset = findFlags(connection);
+  const journal = findJournal(connection);
+  const resetCounters = findCounters(connection);
+  /** Replaces the flags in `mask`, and returns their previous values. */
+  const setFlags = ({ pointer }: SqliteConnection, mask: number, flags: number): number => {
+    const before = wasm.memory().readInt32LE(pointer + flagsOffset);
+    wasm.memory().writeInt32LE((before & ~mask) | flags, pointer + flagsOffset);
+    return before & mask;
+  };
+  const internals: EngineInternals = {
+    drawnBytes,
+    resetCounters,
+    deferredViolations: (target) =>
+      readCounter(target, deferredOffset) + readCounter(target, deferredOffset + IMMEDIATE_OFFSET),
+    switchForeignKeys(target, areChecked) {
+      setFlags(target, FLAG_FOREIGN_KEYS, areChecked ? FLAG_FOREIGN_KEYS : 0);
+    },
+    unguarded(target, run) {
+      const guards = setFlags(target, GUARDS, FLAG_IGNORE_CHECKS);
+      try {
+        return run();
+      } finally {
+        setFlags(target, GUARDS, guards);
+      }
+    },
+    setLimits(target) {
+      const limits = target.pointer + limitsOffset;
+      wasm.memory().writeInt32LE(VALUE_BYTES_MAX, limits + 4 * LIMIT_LENGTH);
+      wasm.memory().writeInt32LE(0, limits + 4 * LIMIT_ATTACHED);
+      setFlags(target, FLAG_DEFENSIVE, FLAG_DEFENSIVE);
+    },
+    journal,
+  };
+  internals.setLimits(connection);
+  const run = (sql: string): void => connection.run(sql);
+  requireFailure(`SELECT zeroblob(${VALUE_BYTES_MAX + 1})`, SQLITE_TOOBIG, run);
+  requireFailure("ATTACH ':memory:' AS other", SQLITE_ERROR, run);
+  connection.run("CREATE VIRTUAL TABLE words USING fts5 (a)");
+  requireFailure("DELETE FROM words_data", SQLITE_ERROR, run);
+  return internals;
 }
 
 /** Locates SQLite's random generator and returns a function that counts the bytes drawn. random() must not have been replaced yet. */

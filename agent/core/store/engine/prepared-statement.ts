@@ -85,6 +85,10 @@ export class PreparedStatement {
     this.#owner.wasm.api._sqlite3_finalize(this.pointer);
   }
 
+  [Symbol.dispose](): void {
+    this.finalize();
+  }
+
   readColumnNames(): string[] {
     const { wasm } = this.#owner;
     return Array.from({ length: this.columnCount }, (_, column) =>

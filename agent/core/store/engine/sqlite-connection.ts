@@ -87,12 +87,8 @@ export class SqliteConnection {
 
   /** Iterates over a query without parameters. Each row is valid until the next iteration. */
   *eachRow(sql: string): Generator<PreparedStatement, void, undefined> {
-    const statement = this.prepare(sql);
-    try {
-      while (statement?.step() === true) yield statement;
-    } finally {
-      statement?.finalize();
-    }
+    using statement = this.prepare(sql);
+    while (statement?.step() === true) yield statement;
   }
 
   /** Copies rows from another connection without converting their values, and returns the row count. `table` may include a column list. */
@@ -153,6 +149,10 @@ export class SqliteConnection {
     this.wasm.api._free(this.#out);
   }
 
+  [Symbol.dispose](): void {
+    this.close();
+  }
+
   error(code: number): Error {
     const thrown = this.#thrownInFunction;
     this.#thrownInFunction = undefined;
@@ -167,23 +167,15 @@ export function withUnjournaled<T>(
   path: string,
   use: (database: SqliteConnection) => T,
 ): T {
-  return closeAfter(new SqliteConnection(wasm, path), (database) => {
-    // Set the locking mode first. If the file is in WAL mode, this build of SQLite can open it only with exclusive locking.
-    for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
-      database.run(`PRAGMA ${pragma}`);
-    return use(database);
-  });
+  using database = new SqliteConnection(wasm, path);
+  // Set the locking mode first. If the file is in WAL mode, this build of SQLite can open it only with exclusive locking.
+  for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
+    database.run(`PRAGMA ${pragma}`);
+  return use(database);
 }
 
 /** Opens a database read-only for the duration of `use`. The file must not change in that time. */
 export function withReadOnly<T>(wasm: SqliteWasm, path: string, use: (source: SqliteConnection) => T): T {
-  return closeAfter(new SqliteConnection(wasm, path, "read-only"), use);
-}
-
-function closeAfter<T>(connection: SqliteConnection, use: (connection: SqliteConnection) => T): T {
-  try {
-    return use(connection);
-  } finally {
-    connection.close();
-  }
+  using source = new SqliteConnection(wasm, path, "read-only");
+  return use(source);
 }

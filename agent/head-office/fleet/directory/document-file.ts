@@ -49,7 +49,8 @@ export async function recordVersion(path: string, text: string, version: number)
 function withFields(text: string, fields: object): string {
   let edited = text.replace(/\n?$/, "\n");
   for (const [name, value] of Object.entries(fields)) {
-    const [block, lines] = [new RegExp(`^${name}:.*\\n(?:[ -].*\\n)*`, "m"), dump({ [name]: value })];
+    const block = new RegExp(`^${RegExp.escape(name)}:.*\\n(?:[ -].*\\n)*`, "m");
+    const lines = dump({ [name]: value });
     const isFirst = name === "version";
     edited = block.test(edited)
       ? edited.replace(block, () => lines)

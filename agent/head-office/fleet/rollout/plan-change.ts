@@ -93,9 +93,7 @@ export function describeChanges(changes: readonly PlannedChange[], sites: number
       ...[before, after].map((value) => shorten(JSON.stringify(value) ?? "-")),
     ];
     const key = JSON.stringify([what, node, before, after]);
-    const group = groups.get(key) ?? { cells, sites: [] };
-    groups.set(key, group);
-    group.sites.push(site);
+    groups.getOrInsert(key, { cells, sites: [] }).sites.push(site);
   }
   const columns = ["KEY", "BOXES", "BEFORE", "AFTER", "SITES"];
   const rows = [...groups.values()].slice(0, CHANGES_SHOWN).map((group) => {

@@ -411,7 +411,7 @@ export class Uplink {
 
   #onAppMessage(topic: string, bytes: Buffer): void {
     const kind = (["catalog", "sealingKeys"] as const).find((each) => topic === this.#topics[each]);
-    const app = [...this.#appReports.keys()].find((each) => topic === this.#topics.app + each) ?? "";
+    const app = this.#appReports.keys().find((each) => topic === this.#topics.app + each) ?? "";
     if (kind || app) this.#options.onAppMessage?.({ kind: kind ?? "document", app, bytes });
   }
 

@@ -61,13 +61,11 @@ const credentials = new WeakMap<KeyObject, SecureContextOptions>();
 
 /** TLS needs a certificate to carry a key. Nobody checks its signature, so a throwaway CA signs it. */
 function credentialsOf(key: KeyObject): SecureContextOptions {
-  const found = credentials.get(key) ?? {
+  return credentials.getOrInsertComputed(key, () => ({
     key: key.export({ type: "pkcs8", format: "pem" }),
     cert: new Authority(randomBytes(32), "tunnel").issue(key, ALWAYS),
     minVersion: "TLSv1.3",
-  };
-  credentials.set(key, found);
-  return found;
+  }));
 }
 
 /**

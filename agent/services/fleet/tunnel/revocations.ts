@@ -85,7 +85,7 @@ export class Revocations {
   }
 
   has(grantId: string): boolean {
-    return [...this.#known.values()].some(({ grants }) => grants.includes(grantId));
+    return this.#known.values().some(({ grants }) => grants.includes(grantId));
   }
 
   /** Returns the latest time that one of `keys` has signed, or 0. */

@@ -383,7 +383,7 @@ class ProgramHealth {
 
   /** True if all programs have passed their last check. */
   get isSteady(): boolean {
-    return [...this.#results.values()].every((down) => down === null);
+    return this.#results.values().every((down) => down === null);
   }
 
   isRunning(name: CheckedProgram): boolean {

@@ -56,7 +56,7 @@ export class Reconciler {
 
   /** True while any task is waiting for a retry. */
   get hasFailures(): boolean {
-    return [...this.#jobs.values()].some(({ failure }) => failure !== null);
+    return this.#jobs.values().some(({ failure }) => failure !== null);
   }
 
   /**
@@ -70,14 +70,13 @@ export class Reconciler {
     repeatMs = REPEAT_MS,
     urgentMs = 0,
   ): JobState {
-    const job = this.#jobs.get(name) ?? {
+    const job = this.#jobs.getOrInsert(name, {
       input: null,
       isDone: false,
       isRunning: false,
       endedMs: 0,
       failure: null,
-    };
-    this.#jobs.set(name, job);
+    });
     this.#wanted.add(name);
     const text = JSON.stringify(input);
     const { failure, endedMs } = job;

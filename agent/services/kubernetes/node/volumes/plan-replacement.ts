@@ -53,7 +53,7 @@ export async function pickBox({ items }: Replacement, site: Site): Promise<strin
     ...staying.map(({ nodeId }) => nodeId),
     ...items.flatMap(({ source }) => (source?.kind === "copy" ? source.nodeId : [])),
   ]);
-  if (required.size > 1 || [...required].some((nodeId) => !rooms.has(nodeId)))
+  if (required.size > 1 || !required.isSubsetOf(rooms))
     throw waiting("its pod needs other volumes or copies, which are not all on one working box");
   const bytes = items.reduce(
     (sum, { source }) => sum + (source?.kind === "backup" ? source.part.bytes : 0),
