@@ -1,7 +1,7 @@
 // A CycloneDX SBOM of what `npm run build` has made, and of the programs that each `--upstream FILE` lists, such as configs/node.json.
 //
-// `npm sbom` describes the whole lock file, and only the bundled packages are kept. Its `--omit dev` would not do: that keeps packages
-// which the bundler drops, and loses `ws`, which the tests use too.
+// `npm sbom` describes the whole lock file, and only the bundled packages are kept. npm calls them optional tools for development,
+// because it need not install them. But they are part of the program.
 import { readFileSync, writeFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import { parseArgs } from "node:util";
@@ -30,7 +30,9 @@ Object.assign(sbom.metadata.component, { name: MANIFEST.name, description: MANIF
 
 // The build writes a heading there for each package that has a file in the bundle.
 const notices = readFileSync(join(PROJECT, "dist/LICENSES.txt"), "utf8");
-sbom.components = sbom.components.filter(({ name, version }) => notices.includes(`\n${name} ${version} (`));
+sbom.components = sbom.components
+  .filter(({ name, version }) => notices.includes(`\n${name} ${version} (`))
+  .map((each) => ({ ...each, scope: "required", properties: [] }));
 const kept = new Set([sbom.metadata.component, ...sbom.components].map((each) => each["bom-ref"]));
 sbom.dependencies = sbom.dependencies
   .filter(({ ref }) => kept.has(ref))

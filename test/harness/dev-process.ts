@@ -12,9 +12,15 @@ export class DevProcess {
   readonly #stderr: string[] = [];
   #wake: () => void = () => undefined;
 
-  /** `enter` is a command prefix to run it under. */
-  constructor(t: Test, args: readonly string[], enter: readonly string[] = [], env = process.env) {
-    const [program = "", ...rest] = [...enter, process.execPath, BUNDLE, "dev", ...args];
+  /** `enter` is a command prefix to run it under. `trivet` is the command itself. */
+  constructor(
+    t: Test,
+    args: readonly string[],
+    enter: readonly string[] = [],
+    env = process.env,
+    trivet = [process.execPath, BUNDLE],
+  ) {
+    const [program = "", ...rest] = [...enter, ...trivet, "dev", ...args];
     this.child = spawn(program, rest, { stdio: ["ignore", "pipe", "pipe"], env });
     const { stdout, stderr } = this.child;
     if (stdout === null || stderr === null) throw new Error("pipes were asked for");

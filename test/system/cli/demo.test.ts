@@ -96,6 +96,7 @@ async function demo(): Promise<void> {
     t.strictSame(listed.toSorted(), licensed.toSorted());
     for (const name of ["node-sqlite3-wasm", "preact", "ws"]) t.ok(listed.includes(name), name);
     t.notOk(listed.includes("esbuild"));
+    t.notMatch(JSON.stringify(components), /"optional"|:development/);
   });
 
   await sql("CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)");
