@@ -1,9 +1,11 @@
 #!/bin/sh
-# Makes this machine the server of the fleet @FLEET@: installs Mosquitto, nginx, a registry, VictoriaMetrics and Node.js, and runs them
-# with the files in this directory. The directory must stay where it is. Run the script again after you have moved it or edited a file.
+# Makes this machine the server of the fleet @FLEET@: installs Mosquitto, nginx, a registry and VictoriaMetrics, and runs them
+# with the files in this directory. The directory must stay where it is. Run the script again after you have moved it, edited a file,
+# run `trivet fleet upgrade`, or installed a new trivet-node.
 set -eu
 
 directory=$(dirname "$(realpath "$0")")
+node=/usr/lib/trivet-node/node
 services="trivet-broker.service trivet-registry.service trivet-metrics.service trivet-backups.service trivet-web.service"
 
 fail() {
@@ -22,37 +24,47 @@ installed=/etc/systemd/system/trivet-broker.service
 [ ! -e $installed ] || grep -qxF "$(grep ^Description= "$directory/systemd/trivet-broker.service")" $installed ||
     fail "This machine is the server of another fleet. To replace that one, delete $installed first."
 
+[ -x $node ] && [ "$($node -p 'parseInt(process.versions.node)')" -ge 26 ] ||
+    fail "The server needs Node 26 from Trivet's release. Run: sudo apt install ./trivet-node_*_$(dpkg --print-architecture).deb"
+
 missing=
 for program in mosquitto nginx docker-registry victoria-metrics; do
     [ -x "/usr/sbin/$program" ] || [ -x "/usr/bin/$program" ] || missing="$missing $program"
 done
-node=
-[ -x /usr/bin/node ] || [ -x /usr/local/bin/node ] || node=" nodejs"
 # shellcheck disable=SC2086
-if [ -n "$missing$node" ]; then
-    echo "Installing$missing$node..."
+if [ -n "$missing" ]; then
+    echo "Installing$missing..."
     # The packages would start servers of their own, with default settings.
     for program in $missing; do systemctl --quiet mask --runtime "$program"; done
     status=0
-    { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends $missing $node >/dev/null; } || status=$?
+    { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends $missing >/dev/null; } || status=$?
     for program in $missing; do
         systemctl --quiet unmask --runtime "$program"
         systemctl --quiet disable "$program" || true
     done
-    [ $status = 0 ] || fail "Cannot install$missing$node. Fix the cause above, and run this script again."
+    [ $status = 0 ] || fail "Cannot install$missing. Fix the cause above, and run this script again."
 fi
-
-[ "$(PATH=/usr/local/bin:/usr/bin node -p 'parseInt(process.versions.node)')" -ge 18 ] ||
-    fail "The broker needs Node.js 18 or later. Use Debian 12, Ubuntu 24.04 or a later release."
 
 for unit in "$directory"/systemd/*; do
     sed "s|@DIRECTORY@|$directory|g" "$unit" >"/etc/systemd/system/${unit##*/}"
 done
+# The web server of commit 53a7e0c1 has the port of trivet-web.service.
+if [ -e /etc/systemd/system/trivet-updates.service ]; then
+    systemctl --quiet disable --now trivet-updates.service
+    rm /etc/systemd/system/trivet-updates.service
+fi
+# `trivet fleet collect --install` writes the collector's unit. An earlier release has named another Node in it.
+collector=/etc/systemd/system/trivet-collector.service
+if [ -e $collector ]; then
+    sed --in-place "s|^ExecStart=\"[^\"]*/node\(js\)\?\"|ExecStart=\"$node\"|" $collector
+fi
 systemctl daemon-reload
 for service in $services; do
     systemctl --quiet enable "$service"
     systemctl --quiet restart "$service" || true
 done
+# A collector that someone has stopped stays so.
+if [ -e $collector ]; then systemctl try-restart trivet-collector.service; fi
 
 # No server tells systemd when it listens. If nginx cannot, it gives up after 2.5 seconds.
 sleep 4

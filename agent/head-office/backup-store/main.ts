@@ -8,7 +8,7 @@ import { parseBackupPath } from "../gate/backup-path.ts";
 import { serve } from "./rest-api.ts";
 import { INCOMING, Refusal, StoredRepository } from "./stored-repository.ts";
 
-/** `server/backups.mjs` stores the sites' backups, behind nginx. It has no key to them. Like `broker.mjs`, it must work with Node 18. */
+/** `server/backups.mjs` stores the sites' backups, behind nginx. It has no key to them. */
 
 const root = resolve(process.env["STATE_DIRECTORY"] ?? "backups");
 const socket = join(process.env["RUNTIME_DIRECTORY"] ?? ".", "backups.sock");

@@ -6,7 +6,7 @@ import { SQL_MODES } from "../../cli/sql-mode.ts";
 import { SqliteError } from "../../core/store/data/statement-error.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { DEFAULT_FILE, readSqliteFile } from "../database/sqlite-file.ts";
-import { rerunAsService } from "./service.ts";
+import { maybeBecomeService } from "./service.ts";
 
 export const QUERY_FLAGS: readonly FlagSpec[] = [
   {
@@ -20,8 +20,7 @@ export const QUERY_FLAGS: readonly FlagSpec[] = [
 /** Runs `trivet fleet sql`. */
 export async function query(args: ParsedArguments): Promise<number> {
   const mode = parseChoice(args, "mode", SQL_MODES) ?? "table";
-  const exitCode = args.has("file") || existsSync(DEFAULT_FILE) ? null : rerunAsService();
-  if (exitCode !== null) return exitCode;
+  if (!args.has("file") && !existsSync(DEFAULT_FILE)) maybeBecomeService();
   try {
     await readSqliteFile(args.text("file") ?? DEFAULT_FILE, (file) =>
       printAll(readResults(file, args.operand), mode),

@@ -1,10 +1,10 @@
-import { execFile, spawnSync } from "node:child_process";
+import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
 import { mkdir, rename, rm, symlink } from "node:fs/promises";
 import { join, resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
-import { EXIT_CODE, type FlagSpec, type ParsedArguments, printLines, UsageError } from "../../cli/command.ts";
+import { type FlagSpec, type ParsedArguments, printLines, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
@@ -21,6 +21,8 @@ import { readInto } from "./collect.ts";
  */
 const NAME = "trivet-collector";
 const [CONFIG, STATE, UNITS] = [`/etc/${NAME}`, `/var/lib/${NAME}`, "/etc/systemd/system"];
+/** The package trivet-node installs it. */
+const NODE = "/usr/lib/trivet-node/node";
 const DATABASE = join(STATE, DEFAULT_FILE);
 const SETTINGS = join(CONFIG, "flags.json");
 /** The flags that name a file. The service gets a copy. */
@@ -41,6 +43,8 @@ export const INSTALL_FLAG: FlagSpec = {
 export async function installService(args: ParsedArguments): Promise<void> {
   if (process.getuid?.() !== 0 || !existsSync("/run/systemd/system"))
     throw new UsageError("--install needs systemd, and must run as root. Put sudo before the command");
+  if (!existsSync(NODE))
+    throw new UsageError("The service runs on the package trivet-node. Install that from Trivet's release");
   const { fleet } = knownFleet();
   COLLECTOR_KEY.read(args);
   const settings = readSettings(args);
@@ -73,20 +77,18 @@ export async function installService(args: ParsedArguments): Promise<void> {
 }
 
 /**
- * Runs this command again as the service's user, in the directory of its database. Root must not open that file, because a collector that has
- * been taken over could have replaced it with a link. Returns the exit code, or null if there is no such database. Throws a `UsageError`
- * unless this is root.
+ * If the service has an SQLite file, makes this process the service's user, in that file's directory. Root must not open the file, because a
+ * collector that has been taken over could have replaced it with a link. Throws a `UsageError` unless this is root.
  */
-export function rerunAsService(): number | null {
-  if (!existsSync(STATE)) return null;
+export function maybeBecomeService(): void {
+  if (!existsSync(STATE)) return;
   if (process.getuid?.() !== 0)
     throw new UsageError(`${DATABASE} belongs to the service ${NAME}. Put sudo before the command`);
-  if (!existsSync(DATABASE)) return null;
-  // Some builds of Node 20 disable `process.setuid`.
-  const words = ["--user", NAME, "--", process.execPath, ...process.argv.slice(1)];
-  const { status, error } = spawnSync("runuser", words, { cwd: STATE, stdio: "inherit" });
-  if (error) throw new TrivetError("command-failed", messageOf(error), { cause: error });
-  return status ?? EXIT_CODE.failed;
+  if (!existsSync(DATABASE)) return;
+  process.chdir(STATE);
+  process.setgroups?.([]);
+  process.setgid?.(NAME);
+  process.setuid?.(NAME);
 }
 
 /** Flags that are left out keep their values. Otherwise a new key could switch the service from PostgreSQL to an empty file. */
@@ -154,7 +156,7 @@ async function start(): Promise<void> {
   const log = await run("journalctl", "--no-pager", "--lines=10", `--unit=${NAME}`);
   throw new TrivetError(
     "command-failed",
-    `${log}${NAME} does not start. Stop any collector that you have started by hand, and check that Node and Trivet are not in a home directory. Then run this command again.`,
+    `${log}${NAME} does not start. Stop any collector that you have started by hand, and check that Trivet is not in a home directory. Then run this command again.`,
   );
 }
 
@@ -172,7 +174,7 @@ WorkingDirectory=${CONFIG}
 EnvironmentFile=${CONFIG}/environment
 StateDirectory=${NAME} ${NAME}/${PUBLISHED}
 StateDirectoryMode=0700
-ExecStart=${commandLine(process.execPath, process.argv[1] ?? "", "fleet", "collect", ...flags)}
+ExecStart=${commandLine(NODE, process.argv[1] ?? "", "fleet", "collect", ...flags)}
 Restart=always
 RestartSec=5
 

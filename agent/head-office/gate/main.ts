@@ -13,7 +13,7 @@ import { WebRights } from "./rights.ts";
 
 /**
  * `server/broker.mjs`, the fleet's broker: it runs Mosquitto behind a `Gate`, with the files in the working directory. It also checks the
- * logins for nginx. It must work with the Node of Debian 12 and Ubuntu 24.04, which is version 18.
+ * logins for nginx.
  */
 
 const [SOCKET, DATABASE] = ["mosquitto.sock", "mosquitto.db"];
