@@ -8,12 +8,13 @@ import { DEFAULT_ADDRESS, TOKEN_FILE } from "../collector/web-server.ts";
 import { DEFAULT_FILE } from "../database/sqlite-file.ts";
 import { BROKER_FLAGS, LOGIN_FLAGS } from "../fleet/broker/with-broker.ts";
 import { exclusively } from "../fleet/directory/fleet-file.ts";
-import { COLLECTOR_KEY, FLEET_KEY } from "../fleet/directory/secrets.ts";
+import { COLLECTOR_KEY, FLEET_KEY, GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
 import { get, plan, publish, seal } from "../fleet/publish.ts";
 import { REGISTRY_LOGIN_FLAG } from "../fleet/registry.ts";
 import { showSites } from "../fleet/show-sites.ts";
+import { upgrade } from "../fleet/upgrade/upgrade.ts";
 import { rekeyFleet } from "../rekey.ts";
 
 import { SKIP } from "./rollout.ts";
@@ -33,6 +34,13 @@ export const fleetCommand: CommandGroup = {
         "trivet fleet init shop --broker mqtts://mqtt.example:8883": "uses a broker that you already run",
       },
       run: exclusively(init),
+    },
+    {
+      name: "upgrade",
+      summary: "bring this directory and its server/ up to date, after you have installed a new release",
+      flags: [GRANT_KEY, JSON_FLAG],
+      examples: { "trivet fleet upgrade": "keeps the passwords, the CA and your edits" },
+      run: exclusively(upgrade),
     },
     {
       name: "status",

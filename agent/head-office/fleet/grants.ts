@@ -58,10 +58,10 @@ const SITES_BYTES_MAX = 32 * 1024;
 /** Sites report at most once in ten seconds by themselves, so `grant revoke` polls them. A box passes a list on to the others within seconds. */
 const CONFIRM = { polls: 4, pauseMs: 2_000 };
 const WARNING_MS = 14 * UNIT_MS.d;
-const LOGIN_PURPOSE = ["broker password"] as const;
+export const LOGIN_PURPOSE = ["broker password"] as const;
 
 /** The file that a person gets. It has no secret: `password`, the login for the fleet's own server, is encrypted for that person's key. */
-const GRANT_FILE = json(object({ grant: text, password: nullable(text) }));
+export const GRANT_FILE = json(object({ grant: text, password: nullable(text) }));
 
 const DAYS = durationFlag({
   name: "days",

@@ -29,7 +29,8 @@ import {
   SECRET_MODE,
   SECRETS,
 } from "./directory/secrets.ts";
-import { SERVER, writeServer } from "./directory/server.ts";
+import { writeServer } from "./directory/server.ts";
+import { SERVER } from "./directory/server-templates.ts";
 import { issueGrant } from "./grants.ts";
 import { parseRegistry, REGISTRY_LOGIN_FILE } from "./registry.ts";
 

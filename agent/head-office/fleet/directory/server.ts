@@ -7,12 +7,9 @@ import {
   randomBytes,
 } from "node:crypto";
 import { existsSync } from "node:fs";
-import { mkdir, readFile } from "node:fs/promises";
-import { isIPv6 } from "node:net";
-import { dirname, join } from "node:path";
+import { join } from "node:path";
 import { UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
-import { isLoopbackHost } from "../../../core/config/setting-kind.ts";
 import { ALWAYS } from "../../../core/tls/authority.ts";
 import { parseCertificates } from "../../../core/tls/server-trust.ts";
 import { keyIdOf, signCertificate, toPem } from "../../../core/tls/sign-certificate.ts";
@@ -23,17 +20,26 @@ import { type BackupsFile, readBackupsFile } from "../../gate/backup-rights.ts";
 import { parseUser, teamAccount, usersOf } from "../../gate/user-name.ts";
 import { type Fleet, toText } from "./fleet-file.ts";
 import { APP_USERS, SECRET_MODE, secretPath } from "./secrets.ts";
+import {
+  BROKER_PORT,
+  fillTemplate,
+  readTemplates,
+  recordTemplates,
+  SERVER,
+  WEB_PORT,
+  writePrograms,
+  writeServerFile,
+} from "./server-templates.ts";
 
 /**
  * A fleet's `server/` directory has everything that its broker and its registry need. It is copied to a machine on the internet, so it
- * must never get a key that signs documents or software, a cluster key, or a password in plain text. Its templates are in `configs/server/`.
+ * must never get a key that signs documents or software, a cluster key, or a password in plain text.
  */
-export const SERVER = "server";
-const [PASSWORDS, ACL] = [`${SERVER}/mosquitto.passwd`, `${SERVER}/mosquitto.acl`];
+export const PASSWORDS = `${SERVER}/mosquitto.passwd`;
+export const ACL = `${SERVER}/mosquitto.acl`;
 const BACKUPS = `${SERVER}/backups.json`;
 const [CA_KEY, TLS_CERTIFICATE] = [secretPath("ca.key"), `${SERVER}/tls.crt`];
 export const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
-const [BROKER_PORT, WEB_PORT] = [8883, 8443];
 /** The parameters of `mosquitto_passwd`. Mosquitto 2.0.11 accepts no other length of salt or hash. */
 const HASH = { iterations: 101, saltBytes: 12, bytes: 64 };
 
@@ -49,31 +55,11 @@ export async function writeServer(
   host: string,
   logins: Logins,
 ): Promise<Pick<Fleet, "broker" | "authorities" | "registry">> {
-  const isLocal = isLoopbackHost(host);
-  const webAddresses = isLocal ? [isIPv6(host) ? `[${host}]` : host] : ["0.0.0.0", "[::]"];
-  const values: Readonly<Record<string, string | number>> = {
-    FLEET: fleet,
-    HOST: host,
-    BROKER_PORT,
-    WEB_PORT,
-    BROKER_HOST: isLocal ? host : "",
-    WEB_LISTENERS: webAddresses.map((address) => `listen ${address}:${WEB_PORT} ssl;`).join("\n    "),
-  };
-  const templates: Readonly<Record<string, string>> = JSON.parse(
-    await readFile(new URL("./server.json", import.meta.url), "utf8"),
-  );
-  for (const [name, template] of Object.entries(templates)) {
-    // `install.sh` fills in @DIRECTORY@, because only the server knows it.
-    const text = template.replace(/@(\w+)@/g, (all, variable) => `${values[variable] ?? all}`);
-    await mkdir(dirname(join(SERVER, name)), { recursive: true });
-    await replaceFileAt(join(SERVER, name), text, name.endsWith(".sh") ? 0o755 : 0o644);
-  }
-  for (const name of ["broker.mjs", "backups.mjs"])
-    await replaceFileAt(
-      join(SERVER, name),
-      await readFile(new URL(`./${name}`, import.meta.url), "utf8"),
-      0o644,
-    );
+  const { current } = await readTemplates();
+  for (const [name, template] of Object.entries(current))
+    await writeServerFile(name, fillTemplate(template, { fleet, host }));
+  await writePrograms();
+  await recordTemplates(current);
   await replaceFileAt(
     PASSWORDS,
     withLogins(

@@ -1,0 +1,115 @@
+import { existsSync } from "node:fs";
+import { rm } from "node:fs/promises";
+import { join } from "node:path";
+import { UsageError } from "../../../cli/command.ts";
+import { readTextFile } from "../../../cli/read-text-file.ts";
+import { parseJsonObject } from "../../../platform/encoding/codec.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
+import { ACL } from "../directory/server.ts";
+import {
+  fillTemplate,
+  readTemplates,
+  recordTemplates,
+  SERVER,
+  type Server,
+  TEMPLATES_FILE,
+  type Templates,
+  writePrograms,
+  writeServerFile,
+} from "../directory/server-templates.ts";
+import { type Merged, mergeText } from "./merge-text.ts";
+
+/**
+ * Each file of `server/` gets a three-way merge of the template that it was made from, the operator's version, and this release's template.
+ * The services may be running on these files, so a conflict changes none of them. It goes to `NAME.merge`, which the operator resolves and
+ * moves to `NAME`. From then on, that file counts as an edit of the new template. Passwords and certificates have no template.
+ */
+
+const MERGE = ".merge";
+
+/** Paths in the fleet's directory. */
+export interface Refreshed {
+  readonly changed: readonly string[];
+  /** The files that this release no longer uses. They stay, because the operator has edited them. */
+  readonly unused: readonly string[];
+}
+
+/** Rejects with `conflict` if the operator must decide something first. An interrupted run can be repeated. */
+export async function refreshServer(server: Server): Promise<Refreshed> {
+  const { current, ...earlier } = await readTemplates();
+  const recorded = readRecord() ?? earlier[existsSync(join(SERVER, "broker.json")) ? "fe4f2127" : "53a7e0c1"];
+  const fill = (template = ""): string => fillTemplate(template, server);
+  const names = Object.keys(current);
+  assertResolved(names);
+  const merges = names.map((name) => ({
+    name,
+    ...mergeFile(name, fill(recorded[name]), fill(current[name])),
+  }));
+
+  const conflicts = merges.filter(({ hasConflict }) => hasConflict);
+  for (const { name, text } of conflicts) await writeServerFile(name + MERGE, text);
+  // This also comes before any change, after which the files would no longer tell which build has written them.
+  await recordTemplates({
+    ...recorded,
+    ...Object.fromEntries(conflicts.map(({ name }) => [name, current[name] ?? ""])),
+  });
+  assertResolved(names);
+
+  const changed = merges.filter(({ name, text }) => text !== readServerFile(name));
+  for (const { name, text } of changed) await writeServerFile(name, text);
+  const programs = await writePrograms();
+  const dropped = Object.keys(recorded).filter(
+    (name) => !names.includes(name) && readServerFile(name) !== null,
+  );
+  const removed = dropped.filter((name) => readServerFile(name) === fill(recorded[name]));
+  for (const name of removed) await rm(join(SERVER, name));
+  await recordTemplates(current);
+  return {
+    changed: [...changed.map(({ name }) => name), ...programs, ...removed].map(pathOf),
+    unused: dropped.filter((name) => !removed.includes(name)).map(pathOf),
+  };
+}
+
+function readRecord(): Templates | null {
+  if (!existsSync(TEMPLATES_FILE)) return null;
+  const found = parseJsonObject(readTextFile(TEMPLATES_FILE));
+  if (found !== null && Object.values(found).every((text) => typeof text === "string"))
+    return found as Templates;
+  throw new UsageError(`${TEMPLATES_FILE} is damaged. Restore it from your backup, or from the server`);
+}
+
+function assertResolved(names: readonly string[]): void {
+  const open = names.map(pathOf).filter((path) => existsSync(path + MERGE));
+  if (open.length === 0) return;
+  const lines = [
+    "You and this release have changed the same lines, so nothing is upgraded yet.",
+    `Resolve the marked lines in each ${MERGE} file, move it into place, and run this command again:`,
+    ...open.map((path) => `    mv ${path}${MERGE} ${path}`),
+  ];
+  throw new TrivetError("conflict", lines.join("\n"));
+}
+
+function mergeFile(name: string, before: string, release: string): Merged {
+  const yours = readServerFile(name) ?? before;
+  if (/^<{7} yours$/m.test(yours))
+    throw new TrivetError(
+      "conflict",
+      `${pathOf(name)} still has the markers of a conflict. Resolve it first.`,
+    );
+  if (pathOf(name) !== ACL || release === before) return mergeText({ yours, before, release });
+  // The commands append the rights of people and teams. Those would conflict with whatever a release appends.
+  const blocks = yours.trimEnd().split("\n\n");
+  const { issued = [], written = [] } = Object.groupBy(blocks, (block) =>
+    /^user \S+@\d+\n/.test(block) ? "issued" : "written",
+  );
+  const merged = mergeText({ yours: `${written.join("\n\n")}\n`, before, release });
+  return { ...merged, text: merged.text + issued.map((block) => `\n${block}\n`).join("") };
+}
+
+function readServerFile(name: string): string | null {
+  return existsSync(pathOf(name)) ? readTextFile(pathOf(name)) : null;
+}
+
+function pathOf(name: string): string {
+  return `${SERVER}/${name}`;
+}
