@@ -198,12 +198,17 @@ function formatDetails(site: SiteStatus): readonly string[] {
   const line = (title: string, text: string): string => `${title.toLowerCase().padEnd(10)} ${text}`;
   return [
     ...formatCells(site).map((cell, nth) => line(COLUMNS[nth] ?? "", cell)),
+    ...(boxes.length > 0 ? [line("node.js", boxes.map(formatNodeVersion).join(", "))] : []),
     ...(patchedAt ? [line("patched", formatPatches(patchedAt, boxes))] : []),
     ...(backupAt ? [line("backup", formatTime(backupAt))] : []),
     ...(unsentSince ? [line("unsent", `since ${formatTime(unsentSince)}`)] : []),
     ...(lost ? [line("lost", `${lost} messages never reached head office`)] : []),
     ...formatProblems(site.problems, ({ severity }) => line(severity, "")),
   ];
+}
+
+function formatNodeVersion({ name, agent, nodeVersion = "unknown" }: BoxReport): string {
+  return `${name} ${agent === null ? "unreachable" : nodeVersion}`;
 }
 
 /** Also names the boxes that have no date, since those need attention most. */

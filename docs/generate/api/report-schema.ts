@@ -94,6 +94,11 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
       name: text("The box's name."),
       isVoter: boolean("True if the box is a voter."),
       agent: nullable(text("The version of the box's agent, or null if the box is unreachable.")),
+      nodeVersion: optional(
+        text(
+          "The version of Node.js on the box. Left out if the box is unreachable. Agents of 0.1.0 do not report it.",
+        ),
+      ),
     }),
   ),
   voters: integer("The number of voters."),

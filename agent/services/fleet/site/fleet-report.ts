@@ -30,6 +30,8 @@ export interface NodeFleetStatus extends DataStatus, AccessStatus {
   readonly etag: string | null;
   readonly problems: readonly Problem[];
   readonly architecture?: string;
+  /** The version of Node.js. */
+  readonly nodeVersion?: string;
   /** True if the node can reach the broker. */
   readonly isLinked: boolean;
   /** The `Enrolment.joinId` with which the node last tried to connect to the broker. */
@@ -212,11 +214,13 @@ function listBoxes({ status, peers, names }: SiteView, up: SiteHealth["statuses"
     const member = members.get(id);
     const { name, version = "unknown" } =
       id === status.node.id ? { ...status.node, version: status.version } : (peers.get(id)?.presence ?? {});
+    const nodeVersion = up.get(id)?.nodeVersion;
     return {
       id,
       name: name || recorded.get(id) || member?.name || shortId(id),
       isVoter: member !== undefined && member.role !== "learner",
       agent: (member?.reachable ?? up.has(id)) ? version : null,
+      ...(nodeVersion && { nodeVersion }),
     };
   });
 }

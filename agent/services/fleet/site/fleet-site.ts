@@ -189,6 +189,7 @@ export class FleetSite {
       ...(this.#cure.isCuring && { isCuring: true }),
       ...(this.apps && { apps: this.apps.presence }),
       architecture: ARCHITECTURE,
+      nodeVersion: process.versions.node,
       etag: this.#applied,
       problems,
       remoteAccess: this.#options.remoteAccess,

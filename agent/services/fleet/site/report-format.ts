@@ -37,6 +37,8 @@ const BOX = object({
   isVoter: v.boolean(),
   /** The release of the box's agent, or null if the box is unreachable. */
   agent: v.nullable(WORD),
+  /** The version of the Node that runs the agent. Left out if the box is unreachable, or if it or the reporting box runs 0.1.0. */
+  nodeVersion: v.exactOptional(WORD),
 });
 export type BoxReport = Parsed<typeof BOX>;
 
