@@ -3,11 +3,11 @@
 //
 // It downloads the Kubernetes and the Node that `kubernetes.json` and `node.json` in the folder `--sources` name. `--without kubernetes`
 // or `--without node` leaves that package out. `--url` is where the files will be published, so that install.sh can download them.
-// If TRIVET_ARTIFACT_KEY names a key file, the agent's artifact is signed with it, and the release is also a channel.
+// If TRIVET_ARTIFACT_KEY names a key file, the artifacts of the agent and its Node are signed with it, and the release is also a channel.
 //
 // The release key signs SHA256SUMS, and its public half goes into install.sh. `--key` names an existing key. Without that flag, the key is
 // `release.key` in the checkout, which the first run creates.
-import { cpSync, existsSync, readdirSync, rmSync } from "node:fs";
+import { cpSync, existsSync, globSync, readdirSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { parseArgs } from "node:util";
 import {
@@ -59,13 +59,11 @@ cpSync(join(import.meta.dirname, "Containerfile"), join(release, "Containerfile"
 
 const artifactKey = process.env["TRIVET_ARTIFACT_KEY"];
 const signing = artifactKey ? ["--key", artifactKey] : [];
-trivet(
-  "update",
-  "create",
-  join(release, `trivet-${VERSION}.tvt`),
-  join(release, `trivet_${VERSION}_all.deb`),
-  ...signing,
-);
+for (const arch of flags.arch) {
+  const packages = globSync(join(release, `trivet{_*_all,-node_*_${arch}}.deb`)).sort();
+  const artifact = join(release, `trivet-${VERSION}-${arch}.tvt`);
+  trivet("update", "create", artifact, ...packages, "--compatible", arch, ...signing);
+}
 if (signing.length > 0) process.stdout.write(trivet("update", "publish", release, ...signing));
 
 showStep("Signing the release");

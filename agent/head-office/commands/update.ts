@@ -6,6 +6,7 @@ import {
   JSON_FLAG,
   type ParsedArguments,
   printResult,
+  UsageError,
 } from "../../cli/command.ts";
 import { installCommand, installStatusCommand } from "../../cli/commands/update.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
@@ -17,7 +18,7 @@ import {
 } from "../../services/fleet/artifact.ts";
 import { parseTrustedKey, verifySigned } from "../../services/fleet/signature.ts";
 import { BROKER_FLAGS } from "../fleet/broker/with-broker.ts";
-import { BUILD_FLAGS, buildFromFiles, describeBuild, signed } from "../fleet/build-artifact.ts";
+import { BUILD_FLAGS, buildFromFiles, planBuilds, signed } from "../fleet/build-artifact.ts";
 import { exclusively } from "../fleet/directory/fleet-file.ts";
 import { artifactKeyFlag, FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { ARTIFACT_KEY, add, DESTINATION_FLAGS, deploy, ENTRY_FLAGS } from "../fleet/install.ts";
@@ -46,7 +47,7 @@ const deployCommand: Command = {
   operands: "FILE...",
   flags: [...ENTRY_FLAGS, ...ROLLOUT_FLAGS, ...BUILD_FLAGS, ...BROKER_FLAGS],
   examples: {
-    "trivet update deploy trivet_0.4.0_all.deb --pilots 0007":
+    "trivet update deploy trivet_*.deb trivet-node_*.deb --pilots 0007":
       "updates site 0007 first, and stops if a box has to roll back",
   },
   run: deploy,
@@ -80,7 +81,10 @@ const createCommand: Command = {
   async run(args) {
     const [path = "", ...files] = args.operands;
     const key = args.has("key") || existsSync(KEY.defaultPath) ? KEY.read(args) : null;
-    await buildFromFiles(path, files, describeBuild(files, args), key);
+    const [build, other] = planBuilds(files, args);
+    if (build === undefined || other !== undefined)
+      throw new UsageError("The packages are for several architectures. Create one artifact for each");
+    await buildFromFiles(path, build, key);
     return printManifest(args);
   },
 };

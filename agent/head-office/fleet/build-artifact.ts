@@ -31,7 +31,7 @@ export const BUILD_FLAGS: readonly FlagSpec[] = [
     name: "compatible",
     placeholder: "BOARD",
     isList: true,
-    doc: "a supported board, as named in /proc/device-tree/compatible, or an architecture such as arm64; repeatable (default: the architecture in a package's file name, or any)",
+    doc: "a supported board, as named in /proc/device-tree/compatible, or an architecture such as arm64; repeatable (default: the architecture in the packages' file names, or any)",
   },
   { name: "number", placeholder: "N", doc: "orders the releases (default: the current Unix time)" },
   { name: "after", placeholder: "N", doc: "the lowest number that this release may be installed over" },
@@ -39,21 +39,55 @@ export const BUILD_FLAGS: readonly FlagSpec[] = [
 ];
 
 /** Debian's `NAME_VERSION_ARCHITECTURE.deb`. */
-const FILE_NAME = /^([^_]+)_([^_]+?)(?:_([^_]+))?\.deb$/;
+const FILE_NAME = /^(?<name>[^_]+)_(?<version>[^_]+?)(?:_(?<architecture>[^_]+))?\.deb$/;
 
-/** Returns the manifest's fields, from `BUILD_FLAGS` and from the name of the first file. */
-export function describeBuild(
-  [first = ""]: readonly string[],
-  args: ParsedArguments,
-): Omit<Manifest, "files"> {
-  if (/\.(?:ya?ml|tar|tgz|tar\.gz)$/.test(first) && !args.has("kind"))
+function parseFileName(path: string): Partial<Record<"name" | "version" | "architecture", string>> {
+  return FILE_NAME.exec(basename(path))?.groups ?? {};
+}
+
+/** What goes into one artifact. */
+export interface Build {
+  readonly description: Omit<Manifest, "files">;
+  readonly files: readonly string[];
+}
+
+/**
+ * Returns the artifacts to build from `files` and `BUILD_FLAGS`. A box rejects a package for another architecture, so each architecture
+ * gets an artifact of its own, unless `--compatible` is given. Throws a `UsageError`.
+ */
+export function planBuilds(files: readonly string[], args: ParsedArguments): readonly Build[] {
+  const release = describeRelease(findMainFile(files), args);
+  const byArchitecture = Map.groupBy(files, (file) =>
+    ARCHITECTURES.find((each) => each === parseFileName(file).architecture),
+  );
+  const architectures = ARCHITECTURES.filter((each) => byArchitecture.has(each));
+  if (args.has("compatible") || architectures.length === 0)
+    return [{ description: { ...release, compatible: args.list("compatible") }, files }];
+  const common = byArchitecture.get(undefined) ?? [];
+  const builds = architectures.map((architecture) => ({
+    description: { ...release, compatible: [architecture] },
+    files: files.filter((file) => common.includes(file) || byArchitecture.get(architecture)?.includes(file)),
+  }));
+  for (const build of builds) assertComplete(build, files);
+  return builds;
+}
+
+/** Returns the file after which the release is named: the first one, except that Node beside the agent is part of the agent's release. */
+function findMainFile(files: readonly string[]): string {
+  const [first = ""] = files;
+  if (parseFileName(first).name !== "trivet-node") return first;
+  return files.find((file) => parseFileName(file).name === "trivet") ?? first;
+}
+
+function describeRelease(file: string, args: ParsedArguments): Omit<Manifest, "files" | "compatible"> {
+  if (/\.(?:ya?ml|tar|tgz|tar\.gz)$/.test(file) && !args.has("kind"))
     throw new UsageError(
-      `${basename(first)} is no Debian package. To ship manifests and images, use trivet app deploy`,
+      `${basename(file)} is no Debian package. To ship manifests and images, use trivet app deploy`,
     );
-  const [, ownName, ownVersion, architecture] = FILE_NAME.exec(basename(first)) ?? [];
-  const [name, version] = [args.text("name") ?? ownName, args.text("version") ?? ownVersion];
+  const name = args.text("name") ?? parseFileName(file).name;
+  const version = args.text("version") ?? parseFileName(file).version;
   if (name === undefined || version === undefined)
-    throw new UsageError(`Pass --name and --version, since ${basename(first)} is not named NAME_VERSION`);
+    throw new UsageError(`Pass --name and --version, since ${basename(file)} is not named NAME_VERSION`);
   return {
     name,
     version,
@@ -61,17 +95,23 @@ export function describeBuild(
     number: Number(args.text("number") ?? Math.floor(Date.now() / 1_000)),
     after: Number(args.text("after") ?? 0),
     drain: args.has("drain"),
-    compatible: args.has("compatible")
-      ? args.list("compatible")
-      : ARCHITECTURES.filter((each) => each === architecture),
   };
 }
 
-/** Writes an artifact of `files` to `path`, signed unless `key` is null. */
+/** Throws a `UsageError` if one architecture's artifact lacks a package that is among `all` files. */
+function assertComplete({ description, files }: Build, all: readonly string[]): void {
+  const namesOf = (paths: readonly string[]) => new Set(paths.map((path) => parseFileName(path).name));
+  const [missing] = namesOf(all).difference(namesOf(files));
+  if (missing !== undefined)
+    throw new UsageError(
+      `There is no package ${missing} for ${description.compatible}. Add it, or pass --compatible to put all files into one artifact`,
+    );
+}
+
+/** Writes an artifact to `path`, signed unless `key` is null. */
 export async function buildFromFiles(
   path: string,
-  files: readonly string[],
-  description: Omit<Manifest, "files">,
+  { description, files }: Build,
   key: KeyObject | null,
 ): Promise<void> {
   try {

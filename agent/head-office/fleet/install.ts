@@ -13,7 +13,7 @@ import {
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { isWebUrl, optionalTimeWindow } from "../../core/config/setting-kind.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { hashFile, type Manifest } from "../../services/fleet/artifact.ts";
+import { hashFile } from "../../services/fleet/artifact.ts";
 import {
   type FleetDocument,
   openDocument,
@@ -22,7 +22,14 @@ import {
 } from "../../services/fleet/document/fleet-document.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
 import { findOfficeLogin, parseSitesFlag, withBroker } from "./broker/with-broker.ts";
-import { buildFromFiles, describeBuild, type Listed, listArtifact, withSoftware } from "./build-artifact.ts";
+import {
+  type Build,
+  buildFromFiles,
+  type Listed,
+  listArtifact,
+  planBuilds,
+  withSoftware,
+} from "./build-artifact.ts";
 import { DOCUMENT_FILE, editDocument, parseDocument, recordVersion } from "./directory/document-file.ts";
 import { exclusively, type Fleet, knownFleet, readFleet } from "./directory/fleet-file.ts";
 import { artifactKeyFlag } from "./directory/secrets.ts";
@@ -66,12 +73,16 @@ interface Destination {
   readonly directory: string | null;
 }
 
+interface ListedFile extends Listed {
+  readonly path: string;
+}
+
 /** Adds an artifact to the software listed in a document file. The default file is `fleet.yaml`. */
 export async function add(args: ParsedArguments): Promise<void> {
   const path = args.text("document") ?? DOCUMENT_FILE;
   const { url, directory } = parseDestination(args, readFleet());
   const listed = await listAt(args.operand, url, args);
-  await upload(args.operand, listed, { url, directory });
+  await upload(listed, { url, directory });
   await editDocument(path, (document) => withSoftware(document, listed));
   const { manifest, entry } = listed;
   const advice =
@@ -85,25 +96,30 @@ export async function add(args: ParsedArguments): Promise<void> {
   );
 }
 
-/** What `rollOutArtifact` rolls out. */
+/** What `rollOutArtifacts` rolls out. */
 export interface ArtifactSource {
-  /** The path of an existing artifact, or a function that builds one in `directory` and resolves with its path. */
-  readonly artifact: string | ((directory: string) => Promise<string>);
-  /** The rollout's file. By default it is named after the artifact. */
-  readonly file?: string;
+  /** The paths of existing artifacts, or a function that builds some in `directory` and resolves with their paths. */
+  readonly artifacts: readonly string[] | ((directory: string) => Promise<readonly string[]>);
+  /** The rollout's file. */
+  readonly file: string;
   /** Throws if the rollout must not start from this published document. */
   readonly assertReady?: (published: FleetDocument) => void;
 }
 
-/** Rolls out the artifact that the operands name, or that they are the files of. Resolves with the exit code. */
+/** Rolls out the artifacts that the operands name, or that they are the files of. Resolves with the exit code. */
 export function deploy(args: ParsedArguments): Promise<number> {
-  const isBuilt = args.operands.length === 1 && args.operand.endsWith(".tvt");
-  const fromFiles = (directory: string) => build(args, describeBuild(args.operands, args), directory);
-  return rollOutArtifact(args, { artifact: isBuilt ? args.operand : fromFiles });
+  if (args.operands.every((path) => path.endsWith(".tvt")))
+    return rollOutArtifacts(args, {
+      artifacts: args.operands,
+      file: `${basename(args.operand, ".tvt")}.rollout`,
+    });
+  const builds = planBuilds(args.operands, args);
+  const [file = ""] = builds.map((each) => `${stemOf(each)}.rollout`);
+  return rollOutArtifacts(args, { artifacts: (directory) => build(args, builds, directory), file });
 }
 
-/** Rolls out an artifact by adding it to the published document. Resolves with the exit code. */
-export async function rollOutArtifact(args: ParsedArguments, source: ArtifactSource): Promise<number> {
+/** Rolls out artifacts by adding them to the published document. Resolves with the exit code. */
+export async function rollOutArtifacts(args: ParsedArguments, source: ArtifactSource): Promise<number> {
   // Check all flags first, because the build may take a long time.
   const [shares, window] = [parseShares(args), args.text("window")];
   if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
@@ -114,33 +130,35 @@ export async function rollOutArtifact(args: ParsedArguments, source: ArtifactSou
   parseRunFlags(args, parseSitesFlag(args, "skip", fleet));
   const { url, directory } = parseDestination(args, fleet);
 
-  const isBuilt = typeof source.artifact === "string";
-  const path = isBuilt ? source.artifact : await source.artifact(directory ?? ".");
-  const listed = await listAt(path, url, args);
-  const file = source.file ?? basename(path).replace(/\.tvt$/, ".rollout");
+  const { artifacts, file } = source;
+  const paths = typeof artifacts === "function" ? await artifacts(directory ?? ".") : artifacts;
+  const removeBuilt = async (): Promise<void> => {
+    if (paths !== artifacts) for (const path of paths) await rm(path);
+  };
+  const listed = await Promise.all(paths.map((path) => listAt(path, url, args)));
   const prepare = async (broker: FleetBroker) => {
+    assertDistinct(listed);
     const before = (await broker.documents([""])).get("") ?? (await publishFirst(broker, key));
     assertFinished(before);
     source.assertReady?.(before);
     const settings = window !== undefined && { settings: { ...before.settings, "update-window": window } };
-    const after = { ...withSoftware(before, listed), ...settings };
+    const after = { ...listed.reduce(withSoftware, before), ...settings };
     const written = await writeRollout(file, { before, after, shares }, broker, args);
-    await upload(path, listed, { url, directory });
+    for (const each of listed) await upload(each, { url, directory });
     return { before, ...written };
   };
   const { before, rollout, summary } = await exclusively(() => withBroker(args, prepare))(args).catch(
     async (error: unknown) => {
-      // Delete the artifact that was just built. Otherwise `trivet update publish` on this directory would offer it to the sites.
-      if (!isBuilt) await rm(path);
+      // Delete the artifacts that were just built. Otherwise `trivet update publish` on this directory would offer them to the sites.
+      await removeBuilt();
       throw error;
     },
   );
   const flags = RESUMED_FLAGS.flatMap((name) => args.list(name).map((value) => ` --${name} ${value}`));
   if (typeof url === "string")
-    log(
-      `The sites will download ${path} from ${withoutLogin(listed.entry.from)}. They wait until it is there.`,
-    );
-  else if (!isBuilt) await rm(path);
+    for (const { path, entry } of listed)
+      log(`The sites will download ${path} from ${withoutLogin(entry.from)}. They wait until it is there.`);
+  else await removeBuilt();
   log(
     `${summary}\nIf this command is interrupted, continue with: trivet rollout run ${file}${flags.join("")}`,
   );
@@ -150,17 +168,46 @@ export async function rollOutArtifact(args: ParsedArguments, source: ArtifactSou
   return code;
 }
 
-/** Builds and signs an artifact of the operands in `directory`, and resolves with its path. */
+/** Throws a `UsageError` if one artifact would take the place of another, on the web server or in the document. */
+function assertDistinct(listed: readonly ListedFile[]): void {
+  if (new Set(listed.map(({ entry }) => entry.from)).size < listed.length)
+    throw new UsageError(
+      "Each artifact needs its own URL. Give them different names, and pass their directory's URL with --at",
+    );
+  const entries = listSoftware(listed.reduce<FleetDocument>(withSoftware, { fleet: "", version: 0 }));
+  const replaced = listed.find(({ entry }) => !entries.includes(entry));
+  if (replaced)
+    throw new UsageError(
+      `${replaced.path} and a later artifact are the same software for the same boxes. Pass only one`,
+    );
+}
+
+/** Builds and signs artifacts in `directory`, and resolves with their paths. */
 export async function build(
   args: ParsedArguments,
-  description: Omit<Manifest, "files">,
+  builds: readonly Build[],
   directory: string,
-): Promise<string> {
+): Promise<readonly string[]> {
   const key = ARTIFACT_KEY.read(args);
-  // The build number keeps this file from overwriting an earlier build of the same version, which sites may still need.
-  const path = join(directory, `${description.name}_${description.version}_${description.number}.tvt`);
-  await buildFromFiles(path, args.operands, description, key);
-  return path;
+  const paths: string[] = [];
+  try {
+    for (const each of builds) {
+      const suffix = builds.length > 1 ? `_${each.description.compatible}` : "";
+      const path = join(directory, `${stemOf(each)}${suffix}.tvt`);
+      await buildFromFiles(path, each, key);
+      paths.push(path);
+    }
+  } catch (error) {
+    // Otherwise `trivet update publish` on this directory would offer half a release.
+    for (const path of paths) await rm(path);
+    throw error;
+  }
+  return paths;
+}
+
+/** The build number keeps a file from overwriting an earlier build of the same version, which sites may still need. */
+function stemOf({ description: { name, version, number } }: Build): string {
+  return `${name}_${version}_${number}`;
 }
 
 /** Reads `--at` and `--to`. Throws a `UsageError`. */
@@ -175,14 +222,14 @@ function parseDestination(args: ParsedArguments, fleet: Fleet | null): Destinati
   return { url, directory: args.text("to") ?? null };
 }
 
-async function upload(path: string, listed: Listed, { url, directory }: Destination): Promise<void> {
-  const { entry, manifest } = listed;
+async function upload(listed: ListedFile, { url, directory }: Destination): Promise<void> {
+  const { path, entry, manifest } = listed;
   if (typeof url !== "string") await url.push(tagOf({ ...entry, ...manifest }), [{ ...entry, source: path }]);
-  else if (directory !== null) await serve(path, listed, directory);
+  else if (directory !== null) await serve(listed, directory);
 }
 
 /** Copies an artifact into the web server's directory. Throws a `UsageError` rather than replace a file that sites may still need. */
-async function serve(path: string, { entry }: Listed, directory: string): Promise<void> {
+async function serve({ path, entry }: ListedFile, directory: string): Promise<void> {
   const served = join(directory, basename(path));
   if (!existsSync(served)) {
     await copyFile(path, `${served}.new`).catch((error: unknown) => {
@@ -199,7 +246,7 @@ function withoutLogin(url: string): string {
   return origin + pathname;
 }
 
-async function listAt(path: string, url: Destination["url"], args: ParsedArguments): Promise<Listed> {
+async function listAt(path: string, url: Destination["url"], args: ParsedArguments): Promise<ListedFile> {
   const { manifest, entry } = await listArtifact(path, "");
   const inDirectory = (base: string) =>
     new URL(base).pathname.endsWith(".tvt")
@@ -207,6 +254,7 @@ async function listAt(path: string, url: Destination["url"], args: ParsedArgumen
       : `${base.replace(/\/$/, "")}/${encodeURIComponent(basename(path))}`;
   const from = typeof url === "string" ? inDirectory(url) : url.urlOf(entry);
   return {
+    path,
     manifest,
     entry: { ...entry, from, ...(args.has("attempt") && { attempt: Number(args.text("attempt")) }) },
   };

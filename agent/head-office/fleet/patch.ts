@@ -4,7 +4,7 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type Manifest, PATCHES } from "../../services/fleet/artifact.ts";
 import type { FleetDocument } from "../../services/fleet/document/fleet-document.ts";
-import { build, rollOutArtifact } from "./install.ts";
+import { build, rollOutArtifacts } from "./install.ts";
 import { entriesOf, parseRollout } from "./rollout/rollout.ts";
 
 /** Each patch rollout replaces the file of the last, so that a timer does not fill the fleet's directory. */
@@ -12,8 +12,9 @@ const ROLLOUT_FILE = `${PATCHES}.rollout`;
 
 /** Rolls out a new `patches` artifact. Resolves with the exit code. Rejects with `conflict` after a failed run, unless `--retry` is given. */
 export function patch(args: ParsedArguments): Promise<number> {
-  return rollOutArtifact(args, {
-    artifact: (directory) => build(args, describePatches(new Date()), directory),
+  return rollOutArtifacts(args, {
+    artifacts: (directory) =>
+      build(args, [{ description: describePatches(new Date()), files: [] }], directory),
     file: ROLLOUT_FILE,
     ...(!args.has("retry") && { assertReady: assertLastPassed }),
   });

@@ -9,6 +9,7 @@ import { Ajv } from "ajv";
 import { load } from "js-yaml";
 import { connectAsync } from "mqtt";
 import { t } from "tap";
+import type { FleetDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { FleetServer } from "../../harness/fleet/fleet-server.ts";
 import { LocalSite, WAIT_MS } from "../../harness/fleet/local-site.ts";
 import { projectPath } from "../../harness/project.ts";
@@ -118,7 +119,7 @@ t.test("server/ can be copied to the internet", async (t) => {
 t.test(
   "a site gets its document and its software from the server, and no command needs a flag",
   async (t) => {
-    const cwd = t.testdir({ "till_1_all.deb": "1", "till_2_all.deb": "2" });
+    const cwd = t.testdir({ "till_1_amd64.deb": "x86", "till_1_arm64.deb": "ARM", "till_2_all.deb": "2" });
     const office = desk(cwd);
     const { trivet, path, read } = office;
     await trivet("fleet", "init", "shop", "--host", newHost());
@@ -149,13 +150,19 @@ t.test(
 
     await t.test("install publishes fleet.yaml first, and keeps it current", async (t) => {
       await appendFile(path("fleet.yaml"), "apps: { till: { currency: EUR } }\n");
-      const installing = trivet("update", "deploy", "till_1_all.deb", ...QUICKLY);
+      const installing = trivet("update", "deploy", "till_1_arm64.deb", "till_1_amd64.deb", ...QUICKLY);
       await site.untilShown(/software\/till/);
       t.match(await trivet("fleet", "status"), { stdout: /0421/ });
       const { code, stdout, stderr } = await installing;
       t.strictSame({ code, stdout }, { code: 0, stdout: "All sites are updated.\n" }, stderr);
       t.notMatch(stderr, "Retrying", "status does not disconnect the rollout");
       t.match(await trivet("fleet", "plan"), { code: 0, stdout: "0 of 1 site affected" });
+      const { rules = [] } = load(await read("fleet.yaml")) as FleetDocument;
+      t.strictSame(rules.flatMap((rule) => rule.for["arch"]).sort(), ["amd64", "arm64"]);
+      t.not(rules[0]?.set.software?.["till"]?.sha256, rules[1]?.set.software?.["till"]?.sha256);
+      t.match(await trivet("fleet", "status", "0421"), {
+        stdout: `node.js    n1 ${process.versions.node}\n`,
+      });
       t.match(
         await read("fleet.yaml"),
         /^# yaml-language-server.*\n# The configuration.*currency: EUR.*software:/s,
@@ -167,6 +174,11 @@ t.test(
       async (t) => {
         await writeFile(path("fleet.yaml"), (await read("fleet.yaml")).replace("EUR", "SEK"));
         await trivet("update", "create", "till.tvt", "till_2_all.deb");
+        await trivet("update", "create", "other.tvt", "till_1_amd64.deb");
+        t.match(await trivet("update", "deploy", "other.tvt", "till.tvt"), {
+          code: 2,
+          stderr: /other\.tvt and a later artifact are the same software for the same boxes/,
+        });
         site.setScript('[ "$FW_PHASE $FW_VERSION" != "install 2" ]');
         t.match(await trivet("update", "deploy", "till.tvt", ...QUICKLY), {
           code: 1,

@@ -249,6 +249,9 @@ t.test("trivet update create and trivet update add", async (t) => {
     "menu_31_all.deb": "",
     "menu_31.tar": "",
     "till_12_arm64.deb": "",
+    "trivet_2_all.deb": "",
+    "trivet-node_26_amd64.deb": "",
+    "trivet-node_26_arm64.deb": "",
     "fleet.yaml": "# All shops.\nfleet: shop\napps:\n  till: { vat: 7 } # since July\n",
   });
   const run = (...args: readonly string[]) => runTrivet(args, { cwd });
@@ -258,6 +261,14 @@ t.test("trivet update create and trivet update add", async (t) => {
   t.match(await build("menu_31.tar"), { code: 2, stderr: /use trivet app deploy/ });
   t.match(await build("menu_31_all.deb"), { code: 0, stdout: /^menu 31, for any board/ });
   t.match((await build("till_12_arm64.deb")).stdout, /^till 12, for arm64\n {2}kind packages/);
+  const create = (...files: readonly string[]) => run("update", "create", "both.tvt", ...files);
+  const both = ["trivet_2_all.deb", "trivet-node_26_arm64.deb"];
+  for (const files of [both, both.toReversed()])
+    t.match(await create(...files), { code: 0, stdout: /^trivet 2, for arm64\n/ });
+  t.match(await create(...both, "trivet-node_26_amd64.deb"), { code: 2, stderr: /one artifact for each/ });
+  const mixed = ["till_12_arm64.deb", "trivet-node_26_amd64.deb"];
+  t.match(await create(...mixed), { code: 2, stderr: /no package till for amd64/ });
+  t.match(await create(...mixed, "--compatible", "amd64"), { code: 0, stdout: /^till 12, for amd64\n/ });
   for (const name of ["menu", "till", "till"])
     t.equal((await run("update", "add", `${name}.tvt`, "--at", "https://files.example/")).code, 0);
   const text = await readFile(join(cwd, "fleet.yaml"), "utf8");
