@@ -87,10 +87,10 @@ export async function checkArtifact(
   );
 }
 
-const DEBIAN_NAMES: Readonly<Record<string, string>> = { x64: "amd64", arm64: "arm64", arm: "armhf" };
-export const ARCHITECTURES = Object.values(DEBIAN_NAMES);
+/** Those that a fleet's boxes may have. This agent does not run on armhf, but such boxes keep running 0.1.0, and still report and get apps. */
+export const ARCHITECTURES = ["amd64", "arm64", "armhf"];
 /** This box's CPU architecture, as Debian names it. */
-export const ARCHITECTURE = DEBIAN_NAMES[process.arch] ?? process.arch;
+export const ARCHITECTURE = process.arch.replace("x64", "amd64");
 
 /** An optional file with this box's board names, one per line. It overrides the device tree, and also works on boxes without one. */
 const OWN_NAMES = "etc/trivet/board";

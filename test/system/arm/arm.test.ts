@@ -4,6 +4,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
 import { AgentProcess } from "../../harness/agent-process.ts";
+import { findNode } from "../../harness/archives.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "../../harness/clients/kept-rows.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile } from "../../harness/key-cluster.ts";
@@ -11,20 +12,24 @@ import { needPrograms } from "../../harness/programs.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { until } from "../../harness/until.ts";
 
-needPrograms("qemu-aarch64-static", "qemu-arm-static", "mmdebstrap");
+needPrograms("qemu-aarch64-static", "mmdebstrap");
 
-/** Tests the agent on emulated ARM CPUs, with Debian 13's Node. An emulated agent is about 20 times slower. */
+/** Tests the agent on an emulated ARM CPU, with npm's Node and Debian 13's libraries. An emulated agent is about 20 times slower. */
 const DEADLINE_MS = 300_000;
-const EMULATORS = { arm64: "qemu-aarch64-static", armhf: "qemu-arm-static" } as const;
-/** Too large for a double, and for 32 bits. */
+/** Too large for a double. */
 const LARGE = "9007199254740993";
 
 /** Starts `size` agents, each with two ports, that know each other's brokers. */
-async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): Promise<TestCluster> {
+async function startBoxes(t: Test, size: number): Promise<TestCluster> {
   const directory = t.testdir();
   // Nothing is run while these packages are unpacked, so this works for any architecture.
   const root = join(directory, "debian");
-  const unpack = ["--variant=extract", "--mode=chrootless", "--include=nodejs", `--architectures=${arch}`];
+  const unpack = [
+    "--variant=extract",
+    "--mode=chrootless",
+    "--include=libatomic1,libstdc++6",
+    "--architectures=arm64",
+  ];
   await promisify(execFile)("mmdebstrap", [...unpack, "trixie", root]);
   await symlink("usr/lib", join(root, "lib"));
 
@@ -35,7 +40,7 @@ async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): 
     (mqtt, nth) =>
       new AgentProcess({
         ...{ name: `n${nth + 1}`, directory: join(directory, `n${nth + 1}`), http: ports[nth] ?? 0, mqtt },
-        node: [EMULATORS[arch], "-L", root, join(root, "usr/bin/node")],
+        node: ["qemu-aarch64-static", "-L", root, findNode("arm64").path],
         args: [
           ...["--key", key, "--bootstrap-expect", String(size)],
           ...["--election-timeout-ms", "5000", "--election-timeout-max-ms", "30000"],
@@ -52,8 +57,8 @@ async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): 
   return cluster;
 }
 
-t.test("one agent on armv7 serves", async (t) => {
-  const { agents } = await startBoxes(t, "armhf", 1);
+t.test("one agent on arm64 serves", async (t) => {
+  const { agents } = await startBoxes(t, 1);
   const [agent] = agents;
   await agent?.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY)", `INSERT INTO sale VALUES (${LARGE})`]);
   t.strictSame(await agent?.rows("SELECT CAST(id AS TEXT) FROM sale"), [[LARGE]]);
@@ -61,7 +66,7 @@ t.test("one agent on armv7 serves", async (t) => {
 });
 
 t.test("three agents on arm64 elect a leader, write, and lose nothing to kill -9", async (t) => {
-  const cluster = await startBoxes(t, "arm64", 3);
+  const cluster = await startBoxes(t, 3);
   await createKept(cluster);
   const leader = await cluster.untilLed();
   const writers = startWriters(cluster.agents);

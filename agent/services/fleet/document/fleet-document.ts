@@ -184,7 +184,7 @@ const ONE_OR_MORE = v.union(
 const PLACES = {
   site: optional("Selects sites by their id.", ONE_OR_MORE),
   node: optional("Selects boxes by their name.", ONE_OR_MORE),
-  arch: optional("Selects boxes by their architecture: arm64, armhf or amd64.", ONE_OR_MORE),
+  arch: optional("Selects boxes by their architecture: arm64 or amd64.", ONE_OR_MORE),
   share: optional(
     "Selects this percentage of the sites. A larger share includes a smaller one.",
     v.message(v.pipe(v.number(), v.minValue(0), v.maxValue(100)), "must be a number from 0 to 100"),
