@@ -4030,6 +4030,9 @@ components:
                 type:
                   - string
                   - 'null'
+              nodeVersion:
+                description: The version of Node.js on the box. Left out if the box is unreachable. Agents of 0.1.0 do not report it.
+                type: string
             required:
               - id
               - name
