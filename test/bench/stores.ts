@@ -12,6 +12,7 @@ import { TrivetContender } from "./trivet-contender.ts";
  *
  *     --all                        adds dqlite, and writes that arrive at random times
  *     --beside OTHER/trivet.mjs    a further cluster runs that build
+ *     --beside-node PROGRAM        the Node that runs that build
  *     --rounds N                   the rounds of each load (default 5)
  *     --kills N                    how often each leader is killed (default 7)
  */
@@ -19,6 +20,7 @@ const { values: flags } = parseArgs({
   options: {
     all: { type: "boolean" },
     beside: { type: "string" },
+    "beside-node": { type: "string" },
     rounds: { type: "string", default: "5" },
     kills: { type: "string", default: "7" },
   },
@@ -34,7 +36,8 @@ const contenders: Contender[] = [];
 let dqlite: DqliteContender | undefined;
 try {
   contenders.push(await TrivetContender.start(), await EtcdContender.start());
-  if (flags.beside !== undefined) contenders.push(await TrivetContender.start(flags.beside));
+  if (flags.beside !== undefined)
+    contenders.push(await TrivetContender.start(flags.beside, flags["beside-node"]));
   if (flags.all) dqlite = await DqliteContender.start();
   // dqlite serves only SQL, and only at its leader.
   const all = [...contenders, ...(dqlite ? [dqlite] : [])];

@@ -30,8 +30,8 @@ export class TrivetContender implements Contender {
   readonly #cluster: TestCluster;
   readonly #connections: Agent;
 
-  /** `beside` is the `trivet.mjs` of another build, to run instead of this one. */
-  static async start(beside?: string): Promise<TrivetContender> {
+  /** `beside` is the `trivet.mjs` of another build, to run instead of this one, and `node` is the Node for it. */
+  static async start(beside?: string, node?: string): Promise<TrivetContender> {
     const ports = await freePorts(3);
     let key = "";
     const cluster = await TestCluster.start(
@@ -39,6 +39,7 @@ export class TrivetContender implements Contender {
       (name) => ["--key", key, "--etcd", `127.0.0.1:${ports[Number(name.slice(1)) - 1]}`],
       {
         bundle: beside ?? BUNDLE,
+        node,
         prepare: async (directory) => {
           key = await newKeyFile(directory);
         },

@@ -19,6 +19,8 @@ export interface ClusterOptions {
   readonly knows?: (nth: number, other: number) => boolean;
   /** The `trivet.mjs` to run, if it is not the one of this tree. */
   readonly bundle?: string;
+  /** The Node that runs it, if it is not the one of this process. */
+  readonly node?: string;
   /** Runs before the agents start. Agent `n1` will keep its data in `directory/n1`. */
   readonly prepare?: (directory: string) => Promise<void>;
 }
@@ -40,7 +42,14 @@ export class TestCluster {
   static async start(
     size: number,
     args: readonly string[] | ((name: string, nth: number) => readonly string[]) = [],
-    { places, hasBrokers = true, knows = () => true, bundle = BUNDLE, prepare }: ClusterOptions = {},
+    {
+      places,
+      hasBrokers = true,
+      knows = () => true,
+      bundle = BUNDLE,
+      prepare,
+      ...options
+    }: ClusterOptions = {},
   ): Promise<TestCluster> {
     const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
     await prepare?.(directory);
@@ -59,6 +68,7 @@ export class TestCluster {
         .flatMap(({ place, mqtt }) => ["--peer", `mqtts://${place.address}:${mqtt}`]);
       return new AgentProcess({
         ...node,
+        node: [options.node ?? process.execPath],
         program: [bundle, "agent"],
         directory: join(directory, node.name),
         args: ["--bootstrap-expect", String(size), ...peers, ...argsOf(node.name, nth)],
