@@ -169,19 +169,16 @@ function chargeFor(bytes: number): number {
 
 /** Writes an upload to a new file, durably. Resolves with its SHA-256 in hex. */
 async function receive(path: string, body: Upload["body"], arrivalMs: () => number): Promise<string> {
-  const [file, hash] = [await open(path, "wx", 0o600), createHash("sha256")];
-  try {
-    for await (const piece of body) {
-      hash.update(piece);
-      await file.appendFile(piece);
-    }
-    const arrived = new Date(arrivalMs());
-    await file.utimes(arrived, arrived);
-    await file.sync();
-    return hash.digest("hex");
-  } finally {
-    await file.close();
+  await using file = await open(path, "wx", 0o600);
+  const hash = createHash("sha256");
+  for await (const piece of body) {
+    hash.update(piece);
+    await file.appendFile(piece);
   }
+  const arrived = new Date(arrivalMs());
+  await file.utimes(arrived, arrived);
+  await file.sync();
+  return hash.digest("hex");
 }
 
 async function* filesBelow(directory: string): AsyncGenerator<StoredFile> {

@@ -165,20 +165,16 @@ function transactionOn(connection: SqliteConnection, path: string): Transaction 
   const run = async (sql: string, parameters: readonly (readonly SqlValue[])[]): Promise<readonly Cells[]> =>
     translating(path, () => {
       const found: Cells[] = [];
-      const statement = connection.prepare(sql);
-      try {
-        for (const values of parameters) {
-          statement?.bind(values);
-          while (statement?.step())
-            found.push(
-              Array.from({ length: statement.columnCount }, (_, nth) => toCell(statement.readColumn(nth))),
-            );
-          statement?.reset();
-        }
-        return found;
-      } finally {
-        statement?.finalize();
+      using statement = connection.prepare(sql);
+      for (const values of parameters) {
+        statement?.bind(values);
+        while (statement?.step())
+          found.push(
+            Array.from({ length: statement.columnCount }, (_, nth) => toCell(statement.readColumn(nth))),
+          );
+        statement?.reset();
       }
+      return found;
     });
   return {
     dialect: DIALECT,

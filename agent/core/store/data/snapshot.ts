@@ -46,7 +46,7 @@ export function snapshotBytes({ files }: Pick<SnapshotManifest, "files">): numbe
  * A snapshot that is open for reading. Checkpoints pause meanwhile. The snapshot ends at `close`, when a WAL grows too long, or when this
  * node installs a snapshot itself. After that, reads reject with `snapshot-gone`.
  */
-export interface StoreSnapshot extends SnapshotManifest {
+export interface StoreSnapshot extends SnapshotManifest, AsyncDisposable {
   /** Returns fewer than `length` bytes only at the end of the file. Rejects with `snapshot-failed` on a disk error. */
   read(name: SnapshotFileName, offset: number, length: number): Promise<Uint8Array>;
   /** Idempotent. */

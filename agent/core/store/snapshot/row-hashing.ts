@@ -46,15 +46,11 @@ export class RowHashing {
   }
 
   async #run(job: Job): Promise<void> {
-    const snapshot = await this.#options.openSnapshot();
-    try {
-      if (snapshot.position.index !== job.index) throw new Error("an older snapshot is still in use");
-      const hash = await this.#options.hashFiles();
-      // This rejects if the snapshot has ended, in which case the files may have changed.
-      await snapshot.read("app.db", 0, 1);
-      job.hash = hash;
-    } finally {
-      await snapshot.close();
-    }
+    await using snapshot = await this.#options.openSnapshot();
+    if (snapshot.position.index !== job.index) throw new Error("an older snapshot is still in use");
+    const hash = await this.#options.hashFiles();
+    // This rejects if the snapshot has ended, in which case the files may have changed.
+    await snapshot.read("app.db", 0, 1);
+    job.hash = hash;
   }
 }

@@ -195,6 +195,9 @@ function createReader(
       isOpen = false;
       leave();
     },
+    [Symbol.asyncDispose]() {
+      return this.close();
+    },
   };
 }
 

@@ -118,12 +118,7 @@ export class WorkerSupervisor {
     method: Name,
     ...args: Parameters<WorkerMethods[Name]>
   ): Call<ReturnType<WorkerMethods[Name]>> {
-    let resolve!: PendingCall["resolve"];
-    let reject!: PendingCall["reject"];
-    const result = new Promise((onValue, onError) => {
-      resolve = onValue;
-      reject = onError;
-    });
+    const { promise: result, resolve, reject } = Promise.withResolvers();
     const call = { method, args, result, resolve, reject, ranMs: 0, isCancelled: false };
     if (this.hasEnded) {
       call.reject(this.#end.signal.reason);

@@ -31,17 +31,13 @@ export class Tally {
   list(directory: string | Buffer, path: string): readonly string[] {
     if (path.split("/").length - 1 > DEPTH_MAX) throw tooMuch(`directories over ${DEPTH_MAX} levels deep`);
     const names: string[] = [];
-    const listing = opendirSync(directory, { encoding: "latin1" });
-    try {
-      for (let entry = listing.readSync(); entry !== null; entry = listing.readSync()) {
-        const pathBytes = path.length + 1 + entry.name.length;
-        if (pathBytes > PATH_BYTES_MAX) throw tooMuch(`a path of over ${PATH_BYTES_MAX} bytes`);
-        this.#entries += Math.ceil(pathBytes / ENTRY_BYTES);
-        if (this.#entries > ENTRIES_MAX) throw tooMuch("too many files");
-        names.push(entry.name);
-      }
-    } finally {
-      listing.closeSync();
+    using listing = opendirSync(directory, { encoding: "latin1" });
+    for (let entry = listing.readSync(); entry !== null; entry = listing.readSync()) {
+      const pathBytes = path.length + 1 + entry.name.length;
+      if (pathBytes > PATH_BYTES_MAX) throw tooMuch(`a path of over ${PATH_BYTES_MAX} bytes`);
+      this.#entries += Math.ceil(pathBytes / ENTRY_BYTES);
+      if (this.#entries > ENTRIES_MAX) throw tooMuch("too many files");
+      names.push(entry.name);
     }
     return names;
   }

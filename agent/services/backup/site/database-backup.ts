@@ -72,16 +72,12 @@ async function copyTables(
   path: string,
   signal: AbortSignal,
 ): Promise<number> {
-  const snapshot = await options.database.openSnapshot(CURRENT);
-  try {
-    const bytes = snapshot.files.find(({ name }) => name === "app.db")?.bytes ?? 0;
-    async function* pieces(): AsyncGenerator<Uint8Array> {
-      for (let at = 0; at < bytes; at += PIECE_BYTES) yield await snapshot.read("app.db", at, PIECE_BYTES);
-    }
-    return await writeScratch(options, path, { bytes, pieces: pieces(), signal });
-  } finally {
-    await snapshot.close();
+  await using snapshot = await options.database.openSnapshot(CURRENT);
+  const bytes = snapshot.files.find(({ name }) => name === "app.db")?.bytes ?? 0;
+  async function* pieces(): AsyncGenerator<Uint8Array> {
+    for (let at = 0; at < bytes; at += PIECE_BYTES) yield await snapshot.read("app.db", at, PIECE_BYTES);
   }
+  return await writeScratch(options, path, { bytes, pieces: pieces(), signal });
 }
 
 /**
