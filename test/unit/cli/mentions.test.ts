@@ -36,9 +36,15 @@ function listFiles(place: string): readonly string[] {
   return readdirSync(projectPath(place)).flatMap((name) => listFiles(join(place, name)));
 }
 
+/** The first column of the changelog's tables has the names that are gone. */
+function readCurrent(file: string): string {
+  const text = readFileSync(projectPath(file), "utf8");
+  return file === "CHANGELOG.md" ? text.replace(/^\|[^|]*/gm, "") : text;
+}
+
 t.test("every command and flag that a document, a message or a script mentions exists", async (t) => {
   const faults = PLACES.flatMap(listFiles).flatMap((file) =>
-    Array.from(readFileSync(projectPath(file), "utf8").matchAll(MENTION)).flatMap(([, line = ""]) => {
+    Array.from(readCurrent(file).matchAll(MENTION)).flatMap(([, line = ""]) => {
       const fault = line === NOT_A_COMMAND ? null : findFault(line);
       return fault === null ? [] : `${file}: ${fault}`;
     }),
