@@ -25,18 +25,22 @@ export class HeadOffice {
   readonly directory: string;
   /** The URL of `www`, with a final slash. */
   readonly url: string;
+  /** The program that the operator has installed. */
+  bundle = BUNDLE;
   readonly #place: Place;
   #nginx: ChildProcess | null = null;
 
   static async open(
     t: Test,
     place: Place = { address: "127.0.0.1", enter: KILL_WITH_PARENT },
+    bundle = BUNDLE,
   ): Promise<HeadOffice> {
     const directory = await mkdtemp(join(tmpdir(), "trivet-office-"));
     await mkdir(join(directory, "www"));
     const [web = 0, port = 0] = await freePorts(2);
     const broker = await Mosquitto.start({ ...place, port, users: null });
     const office = new HeadOffice(directory, `http://${place.address}:${web}/`, place);
+    office.bundle = bundle;
     t.teardown(async () => {
       await Promise.all([office.killWebServer(), broker.end()]);
       await rm(directory, { recursive: true });
@@ -60,7 +64,7 @@ export class HeadOffice {
   async attempt(
     ...args: readonly string[]
   ): Promise<{ readonly code: number | null; readonly output: string }> {
-    const [program = "", ...rest] = [...this.#place.enter, process.execPath, BUNDLE, ...args];
+    const [program = "", ...rest] = [...this.#place.enter, process.execPath, this.bundle, ...args];
     const child = spawn(program, rest, { cwd: this.directory, timeout: COMMAND_MS });
     const [stderr, stdout] = await Promise.all([
       text(child.stderr),
@@ -106,7 +110,7 @@ export class HeadOffice {
 
   /** Runs the collector until the test ends. Without it, a site turns `degraded` after ten minutes. */
   collect(t: Test): void {
-    const [program = "", ...args] = [...this.#place.enter, process.execPath, BUNDLE, "fleet", "collect"];
+    const [program = "", ...args] = [...this.#place.enter, process.execPath, this.bundle, "fleet", "collect"];
     const child = spawn(program, [...args, "--into", "-"], { cwd: this.directory, stdio: "ignore" });
     t.teardown(() => child.kill() && once(child, "exit"));
   }

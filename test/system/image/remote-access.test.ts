@@ -1,6 +1,6 @@
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { existsSync } from "node:fs";
+import { existsSync, globSync } from "node:fs";
 import { appendFile, cp, mkdir, readdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
@@ -15,7 +15,7 @@ import { type DebianHost, DebianHosts, debian, SERVER_PACKAGES } from "../hosts/
 import { writeNodeImage } from "../kubernetes/images.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
 import { inNetwork, OFFICE, putBehindNat } from "../network/nat.ts";
-import { buildImage } from "../release.ts";
+import { buildImage, buildRelease } from "../release.ts";
 import { AddressServer } from "./address-server.ts";
 import { Card } from "./card.ts";
 import { cutPower, mountImage, plugIn } from "./image-hosts.ts";
@@ -77,6 +77,7 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
   await putBehindNat(office.place, router.place);
   await office.download(...SERVER_PACKAGES);
   await office.boot();
+  await office.install(...globSync(`${await buildRelease()}/trivet-node_*.deb`));
 
   const [home, bin] = [office.pathOf(FLEET), newDirectory("bin")];
   await mkdir(home);

@@ -124,3 +124,24 @@ export class SystemdSite {
 export async function sh(host: DebianHost, script: string): Promise<string> {
   return (await host.run("sh", "-ec", script)).trim();
 }
+
+/** Resolves with the path of the Node that a service runs on. It ends in "(deleted)" if that file has been replaced or removed since. */
+export function nodeOf(host: DebianHost, unit = "trivet"): Promise<string> {
+  return sh(host, `readlink /proc/$(systemctl show --value --property=MainPID ${unit})/exe`);
+}
+
+/** Makes each host's installer wait in a phase, until the file `/run/go-PHASE` exists or the box reboots. */
+export function pauseIn(hosts: readonly DebianHost[], path: string): Promise<unknown> {
+  const hook =
+    '#!/bin/sh\n[ "$FW_ATTEMPT" = 1 ] || exit 0\ntouch /run/in-$FW_PHASE\nuntil [ -e /run/go-$FW_PHASE ]; do sleep 0.2; done\n';
+  return Promise.all(
+    hosts.map((host) =>
+      sh(host, `install -D -m 755 /dev/stdin /etc/trivet/firmware-hooks/${path} <<'END'\n${hook}END`),
+    ),
+  );
+}
+
+export function untilPaused(hosts: readonly DebianHost[], phase: string): Promise<DebianHost> {
+  const poll = () => Promise.any(hosts.map((host) => sh(host, `test -e /run/in-${phase}`).then(() => host)));
+  return eventually(`an installer is in ${phase}`, poll, WAIT_MS, 300);
+}

@@ -3,10 +3,10 @@ import { t } from "tap";
 import type { StatusResponse } from "../../../agent/cli/format-status.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
-import { eventually, stepsOf } from "../kubernetes/shop.ts";
+import { stepsOf } from "../kubernetes/shop.ts";
 import { buildBoxPackages } from "../release.ts";
 import { repackAgent, shortenVerify } from "./packages.ts";
-import { SystemdSite, sh, WAIT_MS } from "./systemd-site.ts";
+import { pauseIn, SystemdSite, sh, untilPaused } from "./systemd-site.ts";
 
 const PILOT = ["--pilots", "0001", "--steps", "100", "--soak", "2s"];
 /** The agent of this package starts, and crashes after a few seconds. */
@@ -24,22 +24,6 @@ const LAST_RELEASES = {
 function runs(version: string): (status: StatusResponse) => boolean {
   return ({ version: own, fleet, update }) =>
     own === version && fleet?.state === "applied" && update?.software["trivet"] === version;
-}
-
-/** Makes each host's installer wait in a phase, until the file `/run/go-PHASE` exists or the box reboots. */
-function pauseIn(hosts: readonly DebianHost[], path: string): Promise<unknown> {
-  const hook =
-    '#!/bin/sh\n[ "$FW_ATTEMPT" = 1 ] || exit 0\ntouch /run/in-$FW_PHASE\nuntil [ -e /run/go-$FW_PHASE ]; do sleep 0.2; done\n';
-  return Promise.all(
-    hosts.map((host) =>
-      sh(host, `install -D -m 755 /dev/stdin /etc/trivet/firmware-hooks/${path} <<'END'\n${hook}END`),
-    ),
-  );
-}
-
-function untilPaused(hosts: readonly DebianHost[], phase: string): Promise<DebianHost> {
-  const poll = () => Promise.any(hosts.map((host) => sh(host, `test -e /run/in-${phase}`).then(() => host)));
-  return eventually(`an installer is in ${phase}`, poll, WAIT_MS, 300);
 }
 
 t.test("a fleet of three sites updates its agents", async (t) => {
@@ -83,24 +67,24 @@ t.test("a fleet of three sites updates its agents", async (t) => {
   await step("a good release reaches all boxes, with no failed write", async (t) => {
     // One box keeps the hook as shipped, with its two minutes.
     await sh(hosts[3] as DebianHost, "rm /etc/trivet/firmware-hooks/verify/90-agent");
-    const { code, output } = await install("0.2.0", "", "--window", "always");
+    const { code, output } = await install("1.2.0", "", "--window", "always");
     t.equal(code, 0, output.split("\n").slice(-8).join("\n"));
     t.match(
       output,
       /pilots 0001: 0 good, 1 updating.*pilots 0001: 1 good\n.*all sites: 3 good\nAll sites are updated/s,
     );
-    for (const host of hosts) t.equal(await sh(host, "trivet version"), "trivet 0.2.0");
-    await untilAllRun("0.2.0");
+    for (const host of hosts) t.equal(await sh(host, "trivet version"), "trivet 1.2.0");
+    await untilAllRun("1.2.0");
     t.strictSame(takeFailures(), []);
     t.comment(`sales so far: ${sites.map(({ sales }) => sales.ids.length).join(", ")}`);
     await sh(hosts[3] as DebianHost, shortenVerify(5, 40));
-    t.match(await office.run("fleet", "status"), /0003 +ok +applied .* 0\.2\.0 +trivet 0\.2\.0/);
+    t.match(await office.run("fleet", "status"), /0003 +ok +applied .* 1\.2\.0 +trivet 1\.2\.0/);
   });
 
   await step("a power cut after a bundle that cannot start was unpacked is rolled back", async (t) => {
     await untilHighlyAvailable();
     await pauseIn(pilot.hosts, "install/90-pause");
-    const rollout = install("0.3.0", GARBLE);
+    const rollout = install("1.3.0", GARBLE);
     const host = await untilPaused(pilot.hosts, "install");
     await t.rejects(sh(host, "trivet version"), /SyntaxError|not JavaScript|not found/);
     await host.kill();
@@ -108,10 +92,10 @@ t.test("a fleet of three sites updates its agents", async (t) => {
     t.match(await rollout, {
       code: 1,
       output: new RegExp(
-        `on ${host.name} failed: 0\\.3\\.0: rolled back because the verify step failed: 90-agent: no longer working`,
+        `on ${host.name} failed: 1\\.3\\.0: rolled back because the verify step failed: 90-agent: no longer working`,
       ),
     });
-    await untilAllRun("0.2.0");
+    await untilAllRun("1.2.0");
     for (const each of pilot.hosts) await sh(each, "rm /etc/trivet/firmware-hooks/install/90-pause");
   });
 
@@ -126,7 +110,7 @@ t.test("a fleet of three sites updates its agents", async (t) => {
     };
     await office.killWebServer();
     await office.startWebServer("limit_rate 100k;");
-    const rollout = install("0.4.0");
+    const rollout = install("1.4.0");
     await pilot.untilOne("it downloads", ({ problems }) =>
       problems.some(({ text }) => /downloading, [1-9]/.test(text)),
     );
@@ -151,9 +135,9 @@ t.test("a fleet of three sites updates its agents", async (t) => {
     }
     const { code, output } = await rollout;
     t.equal(code, 0, output.split("\n").slice(-8).join("\n"));
-    await untilAllRun("0.4.0");
+    await untilAllRun("1.4.0");
     t.strictSame(
-      await installations("0.4.0"),
+      await installations("1.4.0"),
       hosts.map(() => 1),
     );
     t.comment(`sales that were in flight at a kill: ${takeFailures().length}`);
@@ -169,13 +153,13 @@ t.test("a fleet of three sites updates its agents", async (t) => {
     await untilHighlyAvailable();
     takeFailures();
     const [file = ""] = (await readdir(office.directory)).filter((name) =>
-      /^trivet_0\.4\.0.*rollout$/.test(name),
+      /^trivet_1\.4\.0.*rollout$/.test(name),
     );
     t.match(await office.attempt("rollout", "undo", file), {
       code: 3,
       output: /Restored the previous document/,
     });
-    await untilAllRun("0.2.0");
+    await untilAllRun("1.2.0");
     t.strictSame(takeFailures(), []);
   });
 
@@ -185,21 +169,21 @@ t.test("a fleet of three sites updates its agents", async (t) => {
         `rolled back because the verify step failed: 90-agent: no longer working: ${part}$`,
         "m",
       );
-      t.match(await install(`0.4.${nth + 1}`, edit), { code: 1, output });
-      await untilAllRun("0.2.0");
+      t.match(await install(`1.4.${nth + 1}`, edit), { code: 1, output });
+      await untilAllRun("1.2.0");
     }
     t.strictSame(takeFailures(), []);
   });
 
   // This step comes last, because a box that has crashed so often cannot regain a lost vote for an hour.
   await step("a broken release stops at the first box of the pilot site", async (t) => {
-    const { code, output } = await install("0.5.0", CRASH);
+    const { code, output } = await install("1.5.0", CRASH);
     t.equal(code, 1);
     t.match(
       output,
-      /0001: software\/trivet on shop-\d failed: 0\.5\.0: rolled back because the verify step failed: 90-agent: \w/,
+      /0001: software\/trivet on shop-\d failed: 1\.5\.0: rolled back because the verify step failed: 90-agent: \w/,
     );
-    const counts = await installations("0.5.0");
+    const counts = await installations("1.5.0");
     t.strictSame(
       [counts.slice(0, 3).sort(), counts.slice(3)],
       [
@@ -207,10 +191,10 @@ t.test("a fleet of three sites updates its agents", async (t) => {
         [0, 0, 0, 0],
       ],
     );
-    await untilAllRun("0.2.0");
+    await untilAllRun("1.2.0");
     t.notMatch(
       (await office.attempt("fleet", "status", "0001")).output,
-      /0\.5\.0/,
+      /1\.5\.0/,
       "the undo has ended the problem",
     );
     // A box that crashes may lose the response to a write. The cluster itself must not have refused any.
