@@ -36,8 +36,9 @@ function listFiles(place: string): readonly string[] {
   return readdirSync(projectPath(place)).flatMap((name) => listFiles(join(place, name)));
 }
 
-/** The first column of the changelog's tables has the names that are gone. */
+/** Leaves out what rightly has names that are gone: an earlier release's templates, and the first column of the changelog's tables. */
 function readCurrent(file: string): string {
+  if (file.startsWith(join("configs/server/earlier"))) return "";
   const text = readFileSync(projectPath(file), "utf8");
   return file === "CHANGELOG.md" ? text.replace(/^\|[^|]*/gm, "") : text;
 }
