@@ -37,7 +37,7 @@ export function describeUncompared(baselines: readonly Baseline[], forMs: number
   const text =
     standing === "mixed"
       ? `The boxes run different versions of SQLite (${versions}), so their rows may differ.`
-      : "The boxes have not compared their rows yet.";
+      : "The rows have not been compared since SQLite changed.";
   const id = forMs < UNCOMPARED_MS_MAX ? "the-replicas-are-not-compared" : "the-replicas-may-differ";
   return [createProblem(id, "cluster", text)];
 }

@@ -120,7 +120,7 @@ export function findNodeProblems(state: {
   return problems;
 }
 
-/** The report ends by itself, because nobody logs in to dismiss it. The files stay in quarantine. */
+/** The report ends by itself, because nobody logs in to dismiss it. The files stay until the quarantine is pruned. */
 const REPLACED_MS = 14 * 86_400_000;
 
 /** Returns the problem of a node whose diverged replica was replaced `agoMs` ago, and is kept in `path`. */

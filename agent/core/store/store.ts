@@ -12,6 +12,7 @@ import type {
   QueryResponse,
   ResponseTo,
   ResultDigest,
+  RowsHash,
   SessionGuard,
   SqlStatement,
   SqlWrite,
@@ -170,10 +171,10 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore {
    * Returns the hash of the replicated rows as of the entry at `index`, which must be the latest `HASH_ROWS`. Null until that entry is applied
    * and the rows are hashed. Throws `failed` if there will be no hash, or if a snapshot has since replaced the rows.
    */
-  rowsHashAt(index: number): Uint8Array | null;
+  rowsHashAt(index: number): RowsHash | null;
   /** Makes `index` the baseline, because the hash there has proved right. Rejects like `checkpoint`. */
   confirmRows(index: number): Promise<void>;
-  /** Like `openSnapshot`, but rejects with `store-busy` unless the snapshot includes everything applied so far. */
+  /** Like `openSnapshot`, but rejects with `store-busy` unless the snapshot includes everything applied so far. Waits while the rows are being hashed. */
   openCurrentSnapshot(): Promise<StoreSnapshot>;
   /**
    * Finishes pending work, commits, and closes the files. Idempotent. Work that is unfinished after `CLOSE_TIMEOUT_MS` rejects with

@@ -12,25 +12,40 @@ import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 /** The released build has SQLite 3.53, which does not know this modifier, and stores NULL. */
 const END_OF_MONTH = "INSERT INTO due VALUES (date('2027-01-06', 'end of month'))";
+const INDEXED = [
+  "CREATE TABLE invoice (day, ends AS (date(day, 'end of month')))",
+  "CREATE INDEX by_expression ON invoice (date(day, 'end of month'))",
+  "CREATE INDEX by_column ON invoice (ends)",
+  "CREATE INDEX partial ON invoice (day) WHERE date(day, 'end of month') IS NOT NULL",
+  "CREATE INDEX unaffected ON invoice (lower(day))",
+  "INSERT INTO invoice VALUES ('2027-01-06')",
+];
+const THROUGH_INDEXES = `SELECT
+  (SELECT count(*) FROM invoice INDEXED BY by_expression WHERE date(day, 'end of month') = '2027-01-31'),
+  (SELECT count(*) FROM invoice INDEXED BY by_column WHERE ends = '2027-01-31'),
+  (SELECT count(*) FROM invoice INDEXED BY partial WHERE date(day, 'end of month') IS NOT NULL)`;
 const RELEASED = [pathOf(OLD_NODE), pathOf(RELEASED_BUNDLE), "agent"];
 const CURRENT = [process.execPath, BUNDLE, "agent"];
 
 const directory = newDirectory("mixed");
 const ports = await freePorts(6);
 const peers = ports.slice(3).flatMap((port) => ["--peer", `mqtts://127.0.0.1:${port}`]);
-const programs = new Map();
-const agents = ["n1", "n2", "n3"].map((name, nth) => {
-  programs.set(name, [...RELEASED]);
+const programs = new Map(["n1", "n2", "n3"].map((name) => [name, [...RELEASED]]));
+
+function createAgent(directory, nth, ...args) {
+  const name = `n${nth + 1}`;
   return new AgentProcess({
     name,
     directory: join(directory, name),
     http: ports[nth],
     mqtt: ports[3 + nth],
-    args: ["--bootstrap-expect", "3", ...peers],
+    args: [...args, ...peers],
     node: [],
     program: programs.get(name),
   });
-});
+}
+
+const agents = [0, 1, 2].map((nth) => createAgent(directory, nth, "--bootstrap-expect", "3"));
 const [n1, n2, n3] = agents;
 const cluster = await TestCluster.startAll(directory, agents);
 t.teardown(() => cluster.end());
@@ -81,7 +96,7 @@ const countLines = (text) =>
 
 t.test("a row that two versions of SQLite wrote differently ends equal, while sales go on", async (t) => {
   await createKept(cluster);
-  await write("CREATE TABLE due (day)");
+  await write("CREATE TABLE due (day)", ...INDEXED);
   const writers = startWriters(agents);
   t.teardown(() => stopWriters(writers));
 
@@ -102,6 +117,8 @@ t.test("a row that two versions of SQLite wrote differently ends equal, while sa
     "the majority is right",
   );
   await checkKept(t, agents, writers);
+  t.strictSame(await resultsOf(THROUGH_INDEXES), Array(3).fill([[1, 1, 1]]), "the stale indexes are rebuilt");
+  t.equal(countLines("name=unaffected"), 0, "and no others");
   t.strictSame(readKept(n1, "SELECT day FROM due"), ["2027-01-31"], "the replaced copy is kept");
 });
 
@@ -145,4 +162,24 @@ t.test("a leader whose row was changed behind its back gives way, and is replace
     await untilProblems(agent, ...agents.map(({ name }) => `a-replica-was-replaced ${name}`));
   t.strictSame(await resultsOf("SELECT cents FROM price"), Array(3).fill([[250]]));
   t.strictSame(readKept(n3, "SELECT cents FROM price"), [1]);
+});
+
+t.test("boxes that join an upgraded box get its rows, and do not replay its log", async (t) => {
+  await cluster.end();
+  const directory = newDirectory("grown");
+  const site = agents.map(({ name }, nth) => {
+    programs.set(name, [...(nth === 0 ? RELEASED : CURRENT)]);
+    return createAgent(directory, nth, "--bootstrap-expect", nth === 0 ? "1" : "3");
+  });
+  const [first, ...newcomers] = site;
+  const grown = await TestCluster.startAll(directory, [first]);
+  t.teardown(() => Promise.all([...newcomers.map((agent) => agent.kill()), grown.end()]));
+  await first.execute(["CREATE TABLE due (day)", END_OF_MONTH]);
+  await install(first, CURRENT);
+  await first.untilStatus("it has checked its rows", ({ raft }) => raft.firstIndex > 1);
+  for (const agent of newcomers) agent.start();
+  for (const agent of site) {
+    await untilProblems(agent);
+    t.strictSame((await agent.query("SELECT day FROM due", "linearizable")).results[0].values, [[null]]);
+  }
 });

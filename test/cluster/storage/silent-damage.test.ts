@@ -1,6 +1,5 @@
 import { join } from "node:path";
 import { t } from "tap";
-import { ownProblems } from "../../harness/problems.ts";
 import { flipInRow } from "../../harness/store/flip-in-row.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -49,11 +48,12 @@ for (const [what, damaged] of [
     }
     for (const agent of cluster.agents)
       await agent.untilStatus(
-        "is repaired",
-        ({ raft, node, cluster, problems }) =>
+        "is repaired, and says so",
+        ({ raft, cluster, problems }) =>
           raft.leader !== null &&
           raft.replicaDamage === null &&
-          ownProblems({ node, problems }).length === 0 &&
+          problems.length === damaged &&
+          problems.every(({ id }) => id === "a-replica-was-replaced") &&
           cluster.failuresTolerated === 1,
       );
     const after = await Promise.all(cluster.agents.map((agent) => agent.status()));

@@ -15,7 +15,7 @@ async function createNode(t) {
 }
 
 async function untilHash({ store }, index) {
-  const hash = await until("the hash", DEADLINE_MS, async () => store.rowsHashAt(index));
+  const { hash } = await until("the hash", DEADLINE_MS, async () => store.rowsHashAt(index));
   return Buffer.from(hash).toString("hex");
 }
 
@@ -134,3 +134,21 @@ t.test("a baseline survives restarts and snapshots, but not another writer", asy
     t.equal(node.store.baseline.index, null, "also after a restart");
   }
 });
+
+t.test(
+  "a backup waits for the hashing, and a new comparison does not wait for an abandoned one",
+  async (t) => {
+    const node = await createNode(t);
+    await node.execute(SCHEMA);
+    await node.applyNext(hashEntry);
+    // This shares the hashing's snapshot, and so resolves once that is open.
+    await (await node.store.openSnapshot()).close();
+    await node.execute(["DELETE FROM t"]);
+    await node.applyNext(hashEntry);
+    const { index } = node.store.applied;
+    await node.execute(["DELETE FROM keyed"]);
+    await using snapshot = await node.store.openCurrentSnapshot();
+    t.equal(snapshot.position.index, index + 1);
+    t.not(node.store.rowsHashAt(index), null);
+  },
+);

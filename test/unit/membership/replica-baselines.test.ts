@@ -5,13 +5,14 @@ const HOUR_MS = 3_600_000;
 const at = (index, sqlite = "3.55.0") => ({ sqlite, index });
 const kindsOf = (baselines, forMs) => describeUncompared(baselines, forMs).map(({ severity }) => severity);
 
-t.test("replicas with one baseline, or a lone replica, have no problem", async (t) => {
-  for (const baselines of [[], [at(null)], [at(0), at(0), at(0)], [at(7), at(7)]])
+t.test("replicas with one baseline have no problem", async (t) => {
+  for (const baselines of [[], [at(0)], [at(0), at(0), at(0)], [at(7), at(7)]])
     t.strictSame(kindsOf(baselines, HOUR_MS), []);
 });
 
 t.test("replicas that may differ are a notice at first, and a warning if that lasts", async (t) => {
   for (const baselines of [
+    [at(null)],
     [at(null), at(null)],
     [at(7), at(7), at(0)],
     [at(7), at(7, "3.56.0")],

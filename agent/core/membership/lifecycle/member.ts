@@ -131,7 +131,11 @@ export class Member {
       objectsVersion: () => this.#objectsVersion,
     };
     upgradeFormatWhenAgreed(parts);
-    this.#comparison = new RowComparison({ ...parts, baselines: () => this.#baselines() });
+    this.#comparison = new RowComparison({
+      ...parts,
+      baselines: () => this.#baselines(),
+      isBlank: () => this.isBlank,
+    });
     replica.leadership.avoid((member) => {
       const report = reports.reports.get(member);
       return report !== undefined && !canStore(report);

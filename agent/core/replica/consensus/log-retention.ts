@@ -61,6 +61,8 @@ export class LogRetention {
   #thresholdBytes: number;
   /** Compaction is retried once `#releasedIndex` reaches this index, even if the log has not grown. Null if no retry is planned. */
   #retryIndex: number | null = null;
+  /** See `dropUpTo`. */
+  #unwantedIndex = 0;
 
   constructor(options: LogRetentionOptions) {
     this.#options = options;
@@ -80,6 +82,12 @@ export class LogRetention {
     );
   }
 
+  /** Drops the entries up to `index`, however small the log is, as soon as nothing needs them. */
+  dropUpTo(index: number): void {
+    this.#unwantedIndex = index;
+    this.maybeRun();
+  }
+
   /**
    * True while the log exceeds its bound. If the log is full because the replica cannot apply entries, the member must refuse new entries.
    * It must not drop unapplied entries to make room, because it has acknowledged them and the leader relies on that.
@@ -93,9 +101,15 @@ export class LogRetention {
     return Math.min(this.#options.appliedIndex(), this.#options.neededFrom());
   }
 
+  get #hasUnwanted(): boolean {
+    const { log, heldIndex } = this.#options;
+    if (log.firstIndex > this.#unwantedIndex) return false;
+    return this.#releasedIndex >= this.#unwantedIndex && heldIndex() === null;
+  }
+
   #isDue(): boolean {
     const { retainBytes, log, heldIndex } = this.#options;
-    if (log.logBytes > this.#thresholdBytes) return true;
+    if (log.logBytes > this.#thresholdBytes || this.#hasUnwanted) return true;
     // During a snapshot transfer, always compact a full log. It may be blocking writes, and would then never grow to the threshold.
     if (this.isFull && heldIndex() !== null) return true;
     return this.#retryIndex !== null && log.logBytes > retainBytes && this.#releasedIndex >= this.#retryIndex;
@@ -121,7 +135,8 @@ export class LogRetention {
         this.maybeRun();
       });
     const needed = Math.min(heldIndex() ?? Number.POSITIVE_INFINITY, this.#neededByFollowers(log));
-    const base = chooseBase(log, retainBytes / 2, Math.min(durable.index, log.applicableIndex, needed));
+    const upTo = Math.min(durable.index, log.applicableIndex, needed);
+    const base = chooseBase(log, this.#hasUnwanted ? 0 : retainBytes / 2, upTo);
     if (base === null) return;
     this.#thresholdBytes = retainBytes;
     await compact(base);

@@ -248,6 +248,11 @@ export class Replica {
     this.#applier.watched = watched;
   }
 
+  /** See `LogRetention.dropUpTo`. */
+  dropEntriesUpTo(index: number): void {
+    this.#retention.dropUpTo(index);
+  }
+
   /** Releases the writes that have waited because of `isTimeInDoubt`. */
   timeSettled(): void {
     this.#waiters.changed();

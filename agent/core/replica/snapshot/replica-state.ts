@@ -125,7 +125,8 @@ export class ReplicaState {
           "failed",
           `The snapshot at log entry ${position.index} is too old. Waiting for a newer one.`,
         );
-      await receiver.install({ keepsOld: request.reason === "diverged" });
+      // A page that fails its checksum may have been edited while the agent was stopped, so that replica is worth keeping too.
+      await receiver.install({ keepsOld: request.reason === "diverged" || request.reason === "doubtful" });
       const configuration = placedConfiguration(manifest.configuration);
       const waitsForLog = restore({ ...position, configuration });
       // mark: replica: a snapshot was installed

@@ -317,3 +317,11 @@ export interface Baseline {
    */
   readonly index: number | null;
 }
+
+/** What a replica contains as of one entry. */
+export interface RowsHash {
+  /** Of the schema and all rows. */
+  readonly hash: Uint8Array;
+  /** The indexes that do not match those rows. */
+  readonly staleIndexes: readonly string[];
+}

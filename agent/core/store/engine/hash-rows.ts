@@ -1,8 +1,10 @@
 import { createHash, type Hash } from "node:crypto";
+import type { RowsHash } from "../data/types.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import type { PreparedStatement } from "./prepared-statement.ts";
 import { type SqliteConnection, withReadOnly } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
+import { findStaleIndexes } from "./stale-indexes.ts";
 
 const SCHEMA = "SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY type, name";
 /** A virtual table has no root page, and its rows are in other tables. `_trivet_meta` has values that are each node's own. */
@@ -21,14 +23,16 @@ const TYPE = { integer: 1, float: 2 } as const;
  * Hashes the schema and the rows of databases that do not change meanwhile. Replicas with equal contents get the same hash, however their
  * pages are laid out. Only hashes from the same version of SQLite are ever compared.
  */
-export function hashRows(wasm: SqliteWasm, paths: readonly string[]): Uint8Array {
+export function hashRows(wasm: SqliteWasm, paths: readonly string[]): RowsHash {
   const hash = createHash("sha256");
+  const staleIndexes: string[] = [];
   for (const path of paths)
     withReadOnly(wasm, path, (database) => {
       const scans = database.readRows(TABLES).flatMap(([table = ""]) => scansOf(database, table));
       for (const sql of [SCHEMA, ...scans]) hashValues(hash.update(sql), wasm, database.eachRow(sql));
+      staleIndexes.push(...findStaleIndexes(database));
     });
-  return hash.digest();
+  return { hash: hash.digest(), staleIndexes };
 }
 
 /** Returns the queries that read everything that a table stores. */

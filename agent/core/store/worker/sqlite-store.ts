@@ -21,6 +21,7 @@ import type {
   Query,
   QueryResponse,
   ResponseTo,
+  RowsHash,
   SessionGuard,
   SqlWrite,
   Stamp,
@@ -140,7 +141,7 @@ class SqliteStore extends StoreView implements Store {
     const paths = SNAPSHOT_FILES.map((name) => join(options.directory, name));
     this.#rows = new RowHashing({
       openSnapshot: () => this.openSnapshot(),
-      hashFiles: () => runFileThread(workerUrl, clock, { kind: "hash", paths }),
+      hashFiles: (signal) => runFileThread(workerUrl, clock, { kind: "hash", paths }, signal),
     });
   }
 
@@ -183,7 +184,7 @@ class SqliteStore extends StoreView implements Store {
     return (await Promise.all([results, later.length > 0 ? this.apply(later) : []])).flat();
   }
 
-  rowsHashAt(index: number): Uint8Array | null {
+  rowsHashAt(index: number): RowsHash | null {
     return this.applied.index < index ? null : this.#rows.resultAt(index);
   }
 
@@ -268,13 +269,14 @@ class SqliteStore extends StoreView implements Store {
   }
 
   async openCurrentSnapshot(): Promise<StoreSnapshot> {
+    await this.#rows.idle;
     const { index } = this.applied;
     const snapshot = await this.openSnapshot();
     if (snapshot.position.index >= index) return snapshot;
     await snapshot.close();
     throw new TrivetError(
       "store-busy",
-      "An older snapshot is still being sent to another node, or compared with it. Try again later.",
+      "An older snapshot is still being sent to another node. Try again later, or use another node.",
     );
   }
 
@@ -317,6 +319,7 @@ class SqliteStore extends StoreView implements Store {
   }
 
   async #close(): Promise<void> {
+    this.#rows.cancel();
     this.#source.end("the database was closed");
     void this.#scope.close();
     const received = this.#installer.close().catch((error: unknown) => {
@@ -343,7 +346,7 @@ class SqliteStore extends StoreView implements Store {
 
   async #replaceFiles(swap: () => Promise<void>, keepsOld: boolean): Promise<void> {
     this.#requireOpen();
-    this.#rows.forget();
+    this.#rows.cancel();
     this.#source.end("the source node installed a snapshot of its own");
     // The newest entries may still be only in the worker's memory.
     if (keepsOld) await this.checkpoint();

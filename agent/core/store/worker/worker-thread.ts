@@ -7,6 +7,7 @@ import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import type { ExportOptions, ExportResult } from "../backup/export-database.ts";
 import type { ValidateOptions, ValidateResult } from "../backup/validate-upload.ts";
 import { fileTimeoutMs } from "../data/limits.ts";
+import type { RowsHash } from "../data/types.ts";
 import type { FileCheckResult } from "../engine/database-check.ts";
 import type { WorkerOptions, WorkerReport, WorkerRequest } from "../worker-protocol.ts";
 import { WorkerControl } from "./worker-control.ts";
@@ -70,25 +71,28 @@ export type FileJob =
 
 export interface FileJobResults {
   readonly check: FileCheckResult;
-  readonly hash: Uint8Array;
+  readonly hash: RowsHash;
   readonly export: ExportResult;
   readonly validate: ValidateResult;
 }
 
 /**
  * Runs `job` in a new thread, so that the store keeps running. `url` is the store worker's entry point, which also handles these jobs.
- * Rejects with `snapshot-failed` if the thread exits without a response.
+ * Rejects with `snapshot-failed` if the thread exits without a response, as it does when `signal` aborts.
  */
 export async function runFileThread<Job extends FileJob>(
   url: URL,
   clock: Clock,
   job: Job,
+  signal?: AbortSignal,
 ): Promise<FileJobResults[Job["kind"]]> {
   let bytes = 0;
   for (const path of inputPaths(job)) bytes += (await stat(path)).size;
+  signal?.throwIfAborted();
   return new Promise((resolve, reject) => {
     const worker = new Worker(url, { workerData: job, execArgv: [], resourceLimits: { stackSizeMb: 8 } });
     const timer = clock.setTimer(fileTimeoutMs(bytes), () => void worker.terminate());
+    signal?.addEventListener("abort", () => void worker.terminate());
     let cause: unknown;
     worker.on("message", resolve);
     worker.on("error", (error) => {
