@@ -10,9 +10,12 @@ process.once("exit", () => rmSync(directory, { recursive: true, force: true }));
 // Some tests run the program as another user.
 chmodSync(directory, 0o755);
 
-/** The program, in a copy of `dist/` outside the checkout. As on a box, it cannot load anything from `node_modules` there. */
+/**
+ * The program, in a copy of `dist/` outside the checkout. As on a box, it cannot load anything from `node_modules` there.
+ * `npm run fixture` names the `dist/` of another commit in `TEST_DIST`.
+ */
 export const BUNDLE = join(directory, "dist/trivet.mjs");
-cpSync(projectPath("dist"), join(directory, "dist"), { recursive: true });
+cpSync(process.env["TEST_DIST"] ?? projectPath("dist"), join(directory, "dist"), { recursive: true });
 
 /** The environment for the program. As on a box, it lacks the developer's own settings and CAs, and the tests' compile cache. */
 export function programEnv(): NodeJS.ProcessEnv {

@@ -1,15 +1,14 @@
-import { execFileSync } from "node:child_process";
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { Readable } from "node:stream";
 import { t } from "tap";
-import { type Clients, FIXTURES, FixtureNode, PARTS, saleOf } from "../../fixtures/fixture-node.ts";
+import { findFixtures, unpack } from "../../fixtures/fixture-files.ts";
+import { type Clients, FixtureNode, PARTS, saleOf } from "../../fixtures/fixture-node.ts";
 import { newDirectory } from "../../harness/bundle.ts";
 import { base64, type Json } from "../../harness/etcd/gateway-client.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-const ARCHIVES = readdirSync(FIXTURES).filter((name) => name.endsWith(".tar.gz"));
 /** The parts of a fixture, and the one that this test adds. */
 const ALL = [...PARTS, "new"];
 
@@ -32,17 +31,10 @@ function untilCount(inbox: readonly string[], count: number): Promise<readonly s
   return until(`${count} MQTT messages`, DEADLINE_MS, async () => (inbox.length >= count ? inbox : null));
 }
 
-for (const archive of ARCHIVES)
-  t.test(`this build opens the data directory in ${archive}`, async (t) => {
+for (const { commit, path } of findFixtures("node.tar.gz"))
+  t.test(`this build opens a node of ${commit}`, async (t) => {
     const directory = newDirectory("fixture");
-    execFileSync("tar", [
-      "--extract",
-      "--no-same-owner",
-      "--file",
-      join(FIXTURES, archive),
-      "--directory",
-      directory,
-    ]);
+    unpack(path, directory);
     const clients: Clients = JSON.parse(readFileSync(join(directory, "clients.json"), "utf8"));
     const node = await FixtureNode.create(directory);
     const { agent } = node;
