@@ -1,9 +1,10 @@
-import { existsSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
+import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { ACL } from "../directory/server.ts";
 import {
@@ -47,7 +48,8 @@ export async function refreshServer(server: Server): Promise<Refreshed> {
   }));
 
   const conflicts = merges.filter(({ hasConflict }) => hasConflict);
-  for (const { name, text } of conflicts) await writeServerFile(name + MERGE, text);
+  for (const { name, text } of conflicts)
+    await replaceFileAt(pathOf(name) + MERGE, text, statSync(pathOf(name)).mode);
   // This also comes before any change, after which the files would no longer tell which build has written them.
   await recordTemplates({
     ...recorded,
