@@ -1,7 +1,8 @@
 import { t } from "tap";
-import { makePackage } from "../../harness/bundle.ts";
 import { eventually } from "../kubernetes/shop.ts";
+import { buildBoxPackages } from "../release.ts";
 import { shortenVerify } from "../update/packages.ts";
+import { buildReleased } from "../update/released.ts";
 import { sh } from "../update/systemd-site.ts";
 import { type DebianHost, DebianHosts, SERVER_PACKAGES } from "./debian-hosts.ts";
 
@@ -9,19 +10,25 @@ const MAKE_PACKAGE = `mkdir -p -m 755 till till/DEBIAN
 printf 'Package: till\\nVersion: 1\\nArchitecture: all\\nMaintainer: a <a@localhost>\\nDescription: a till\\n' > till/DEBIAN/control
 dpkg-deb --build --root-owner-group till till_1_all.deb`;
 
+const [AGENT, NODE] = await buildBoxPackages();
+
+/** Returns a function that runs a script as an operator who lets no other user read anything. */
+function deskOn(office: DebianHost) {
+  return async (script: string): Promise<string> => {
+    const setUp = "umask 077; mkdir -p /home/ana/shop; cd /home/ana/shop";
+    return (await office.run("runuser", "--user", "ana", "--", "sh", "-ec", `${setUp}\n${script}`)).trim();
+  };
+}
+
 t.test("server/install.sh makes a Debian machine the fleet's server", async (t) => {
   const machines = await DebianHosts.boot(2, "trixie");
   t.teardown(() => machines.end());
   const [office, box] = machines.hosts as [DebianHost, DebianHost];
-  const deb = makePackage("deb");
-  for (const host of machines.hosts) await host.put(deb, "root/trivet.deb");
+  await office.put(AGENT, "root/trivet.deb");
   await office.download(...SERVER_PACKAGES);
+  await office.install(NODE);
   await sh(office, "dpkg-deb --extract /root/trivet.deb /; useradd --create-home ana");
-  /** Runs a script as an operator who lets no other user read anything. */
-  const atDesk = async (script: string): Promise<string> => {
-    const setUp = "umask 077; mkdir -p /home/ana/shop; cd /home/ana/shop";
-    return (await office.run("runuser", "--user", "ana", "--", "sh", "-ec", `${setUp}\n${script}`)).trim();
-  };
+  const atDesk = deskOn(office);
   const install = () => sh(office, "/home/ana/shop/server/install.sh");
   const untilStatus = (wanted: RegExp) =>
     eventually(`${wanted}`, async () => wanted.test(await atDesk("trivet fleet status || true")) || null);
@@ -52,7 +59,7 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     await atDesk("trivet site create 0421");
     await box.write("etc/credstore/trivet-site", await atDesk("cat secrets/0421.site"));
     await box.write("root/artifact.key.pem", await atDesk("cat secrets/artifact.key.pem"));
-    await sh(box, "apt-get install -y --no-install-recommends /root/trivet.deb");
+    await box.install(AGENT, NODE);
     await sh(box, `install -m 644 /root/artifact.key.pem /etc/trivet/artifact-keys; ${shortenVerify(2, 60)}`);
     await untilStatus(/0421 +ok/);
     await atDesk(MAKE_PACKAGE);
@@ -129,5 +136,95 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     );
     await box.write("root/0421.site", await atDesk("cat secrets/0421.site"));
     t.match(await sh(box, "trivet site join /root/0421.site"), "connected to the broker");
+  });
+});
+
+t.test("a server that fe4f2127 has set up is upgraded as docs/fleet-server.md says", async (t) => {
+  const released = await buildReleased();
+  const machines = await DebianHosts.boot(2, "trixie+nodejs");
+  t.teardown(() => machines.end());
+  const [office, box] = machines.hosts as [DebianHost, DebianHost];
+  const atDesk = deskOn(office);
+  const asRoot = (command: string) => sh(office, `cd /home/ana/shop; ${command}`);
+  const unpackAtDesk = async (deb: string) => {
+    await office.put(deb, "root/trivet.deb");
+    await sh(office, "dpkg-deb --extract /root/trivet.deb /");
+  };
+  const sell = async (id: number) => {
+    const sql = `CREATE TABLE IF NOT EXISTS sale (id INTEGER PRIMARY KEY); INSERT OR IGNORE INTO sale VALUES (${id})`;
+    await eventually("a sale", () => sh(box, `trivet sql '${sql}'`));
+    const count = "trivet fleet sql --mode csv 'SELECT count(*) FROM sale'";
+    await eventually(
+      `head office has ${id} sales`,
+      async () => (await asRoot(count)).endsWith(`${id}`) || null,
+    );
+  };
+  const deploy = async (version: number) => {
+    await atDesk(MAKE_PACKAGE.replaceAll(/(?<=Version: |till_)1/g, `${version}`));
+    return atDesk(`trivet update deploy till_${version}_all.deb --steps 100 --soak 0s`);
+  };
+  const listPrograms = async () => {
+    const each = "readlink /proc/$(systemctl show --value --property=MainPID trivet-$unit)/exe";
+    return (await sh(office, `for unit in broker backups collector; do ${each}; done`)).split("\n");
+  };
+  const listData = () =>
+    sh(
+      office,
+      "find /var/lib/trivet-backups/ /var/lib/trivet-registry/ -type f ! -path '*/locks/*' ! -path '*/.*'",
+    );
+
+  await office.download(...SERVER_PACKAGES, "libatomic1");
+  await unpackAtDesk(released.deb);
+  await sh(office, "useradd --create-home ana");
+  await atDesk(`trivet fleet init shop --host ${office.place.address}; trivet site create 0421 --boxes 1`);
+  await atDesk("sed -i s/LimitNOFILE=65536/LimitNOFILE=12345/ server/systemd/trivet-broker.service");
+  await asRoot("server/install.sh");
+  await atDesk("echo 'settings: { capture: [sale] }' >>fleet.yaml; trivet fleet publish");
+  await asRoot("trivet fleet collect --install");
+  await box.write("etc/credstore/trivet-site", await atDesk("cat secrets/0421.site"));
+  await box.write("root/artifact.key.pem", await atDesk("cat secrets/artifact.key.pem"));
+  await box.install(released.deb);
+  await sh(box, `install -m 644 /root/artifact.key.pem /etc/trivet/artifact-keys; ${shortenVerify(2, 60)}`);
+  await sell(1);
+  await deploy(1);
+  await eventually("a backup", async () => /no damage/.exec(await atDesk("trivet backup check 0421")));
+  t.strictSame(await listPrograms(), Array(3).fill("/usr/bin/node"));
+  const data = (await listData()).split("\n");
+  t.match(data.join(), /trivet-backups.*trivet-registry/);
+
+  await t.test("the services move to trivet-node", async (t) => {
+    await office.install(NODE);
+    await unpackAtDesk(AGENT);
+    await atDesk("trivet fleet upgrade");
+    t.match(await asRoot("server/install.sh"), /The broker and the registry are running/);
+    t.strictSame(await listPrograms(), Array(3).fill("/usr/lib/trivet-node/node"));
+    t.equal(await sh(office, "systemctl show --value --property=LimitNOFILE trivet-broker"), "12345");
+  });
+
+  await t.test("the data stays, and a site of the old release goes on with its login", async (t) => {
+    const kept = new Set((await listData()).split("\n"));
+    t.strictSame(
+      data.filter((path) => !kept.has(path)),
+      [],
+    );
+    await sell(2);
+    t.equal(await deploy(2), "All sites are updated.");
+    t.match(await atDesk("trivet backup check 0421"), /no damage/);
+    t.match(await atDesk("trivet --site 0421 sql 'SELECT max(id) FROM sale'"), "2");
+  });
+
+  await t.test("a Node fix is one command, and Debian's Node is not needed", async (t) => {
+    await sh(office, "apt-get purge --yes nodejs; dpkg --install /root/trivet-node_*.deb");
+    t.strictSame(
+      await listPrograms(),
+      Array(3).fill("/usr/lib/trivet-node/node"),
+      "none runs the deleted one",
+    );
+    await sell(3);
+  });
+
+  await t.test("without trivet-node, the script says what to install", async (t) => {
+    await sh(office, "dpkg --purge trivet-node");
+    await t.rejects(asRoot("server/install.sh"), /sudo apt install \.\/trivet-node_\*_\w+\.deb/);
   });
 });
