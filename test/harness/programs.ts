@@ -5,8 +5,9 @@ import { delimiter, resolve } from "node:path";
 export const [CONDA_BIN, OLDER_CONDA_BIN] = ["/opt/trivet-test/current/bin", "/opt/trivet-test/older/bin"];
 /** Where it puts a Node that is too old for Trivet. */
 export const OLD_NODE = "/opt/trivet-test/node20/bin/node";
-/** Where it puts the bundle of the last release. */
+/** Where it puts the bundle and the Debian package of the last release. */
 export const RELEASED_BUNDLE = "/opt/trivet-test/release-fe4f2127/trivet.mjs";
+export const RELEASED_DEB = "/opt/trivet-test/release-fe4f2127/trivet_0.1.0_all.deb";
 /** Where it puts containerd 2, which stands in for the one that a release has. */
 export const UNSTABLE_BIN = "/opt/trivet-test/unstable/usr/bin";
 /** Where it puts etcd 3.5, which answers the progress requests that an API server's cache relies on. */

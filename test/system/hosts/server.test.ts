@@ -2,7 +2,6 @@ import { t } from "tap";
 import { eventually } from "../kubernetes/shop.ts";
 import { buildBoxPackages } from "../release.ts";
 import { shortenVerify } from "../update/packages.ts";
-import { buildReleased } from "../update/released.ts";
 import { sh } from "../update/systemd-site.ts";
 import { type DebianHost, DebianHosts, SERVER_PACKAGES } from "./debian-hosts.ts";
 
@@ -140,7 +139,6 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
 });
 
 t.test("a server that fe4f2127 has set up is upgraded as docs/fleet-server.md says", async (t) => {
-  const released = await buildReleased();
   const machines = await DebianHosts.boot(2, "trixie+nodejs");
   t.teardown(() => machines.end());
   const [office, box] = machines.hosts as [DebianHost, DebianHost];
@@ -174,7 +172,7 @@ t.test("a server that fe4f2127 has set up is upgraded as docs/fleet-server.md sa
     );
 
   await office.download(...SERVER_PACKAGES, "libatomic1");
-  await unpackAtDesk(released.deb);
+  await unpackAtDesk(pathOf(RELEASED_DEB));
   await sh(office, "useradd --create-home ana");
   await atDesk(`trivet fleet init shop --host ${office.place.address}; trivet site create 0421 --boxes 1`);
   await atDesk("sed -i s/LimitNOFILE=65536/LimitNOFILE=12345/ server/systemd/trivet-broker.service");
@@ -183,7 +181,7 @@ t.test("a server that fe4f2127 has set up is upgraded as docs/fleet-server.md sa
   await asRoot("trivet fleet collect --install");
   await box.write("etc/credstore/trivet-site", await atDesk("cat secrets/0421.site"));
   await box.write("root/artifact.key.pem", await atDesk("cat secrets/artifact.key.pem"));
-  await box.install(released.deb);
+  await box.install(pathOf(RELEASED_DEB));
   await sh(box, `install -m 644 /root/artifact.key.pem /etc/trivet/artifact-keys; ${shortenVerify(2, 60)}`);
   await sell(1);
   await deploy(1);

@@ -5,13 +5,12 @@ import { type Test, t } from "tap";
 import { ARCH } from "../../harness/archives.ts";
 import { BUNDLE, newDirectory } from "../../harness/bundle.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
-import { NPM_PACKAGES, pathOf } from "../../harness/programs.ts";
+import { NPM_PACKAGES, pathOf, RELEASED_BUNDLE, RELEASED_DEB } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
 import { buildBoxPackages } from "../release.ts";
 import { repackNode, VERSION } from "./packages.ts";
-import { buildReleased } from "./released.ts";
 import { nodeOf, SystemdSite, sh, WAIT_MS } from "./systemd-site.ts";
 
 /**
@@ -34,7 +33,6 @@ dpkg-deb --build --root-owner-group fault fault_1_all.deb`;
 const MIXED_INSERT = "INSERT INTO due VALUES (1, date('2027-01-06', 'end of month'))";
 
 t.test("a fleet upgrades from 0.1.0", async (t) => {
-  const released = await buildReleased();
   const [agent, node] = await buildBoxPackages();
   const node24 = repackNode(
     newDirectory("node"),
@@ -45,7 +43,7 @@ t.test("a fleet upgrades from 0.1.0", async (t) => {
   const machines = await DebianHosts.boot(5, "trixie+nodejs");
   t.teardown(() => machines.end());
   const [desk, lone, ...three] = machines.hosts as [DebianHost, DebianHost, ...DebianHost[]];
-  const office = await HeadOffice.open(t, desk.place, released.bundle);
+  const office = await HeadOffice.open(t, desk.place, pathOf(RELEASED_BUNDLE));
   const shop = new SystemdSite("0001", three);
   const kiosk = new SystemdSite("0002", [lone]);
   t.teardown(() => Promise.all([shop.end(), kiosk.end()]));
@@ -53,8 +51,8 @@ t.test("a fleet upgrades from 0.1.0", async (t) => {
   // Node 26 needs this package, which a real box gets from its mirror.
   for (const host of [lone, ...three]) await host.download("libatomic1");
   await sh(lone, "apt-get purge --yes nodejs");
-  await shop.install(office, [released.deb]);
-  await kiosk.install(office, [released.deb, node24]);
+  await shop.install(office, [pathOf(RELEASED_DEB)]);
+  await kiosk.install(office, [pathOf(RELEASED_DEB), node24]);
   office.collect(t);
   await office.publish({ settings: { "update-rate": 100_000_000 } });
   await shop.untilAll("three vote", ({ cluster }) => cluster.failuresTolerated === 1);
@@ -85,7 +83,7 @@ t.test("a fleet upgrades from 0.1.0", async (t) => {
   const step = stepsOf(t);
 
   await step("the old desk rolls out the version that the boxes run", async (t) => {
-    t.match(await deploy(kiosk, released.deb), { code: 0 });
+    t.match(await deploy(kiosk, pathOf(RELEASED_DEB)), { code: 0 });
     await assertRuns(t, shop, "0.1.0", "/usr/bin/node", 20);
     await assertRuns(t, kiosk, "0.1.0", OWN_NODE, 24);
   });
@@ -157,7 +155,7 @@ t.test("a fleet upgrades from 0.1.0", async (t) => {
   await step("the desk shows each box's Node, and the old desk still reads the reports", async (t) => {
     const boxes = three.map(({ name }) => `${name} ${process.versions.node}`).join(", ");
     t.match((await office.attempt("fleet", "status", shop.name)).output, `node.js    ${boxes}\n`);
-    office.bundle = released.bundle;
+    office.bundle = pathOf(RELEASED_BUNDLE);
     const { output } = await office.attempt("fleet", "status");
     t.match(output, new RegExp(`^0001 +\\w+ +applied .* 3 +${VERSION} +trivet ${VERSION} +now`, "m"));
     office.bundle = BUNDLE;
