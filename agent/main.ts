@@ -12,6 +12,7 @@ import {
 } from "./cli/command.ts";
 import { agentCommand } from "./cli/commands/agent.ts";
 import { commandHelpText, helpText } from "./cli/help-text.ts";
+import { shrinkBufferPool } from "./platform/process/buffer-pool.ts";
 import { messageOf } from "./platform/trivet-error.ts";
 
 const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
@@ -56,9 +57,7 @@ process.stdout.on("error", (error: NodeJS.ErrnoException) => {
   process.exit(error.code === "EPIPE" ? EXIT_CODE.done : EXIT_CODE.failed);
 });
 
-// A small buffer keeps its whole block of the pool alive, so the limits on unsent data charge one block for each write. With Node's default
-// of 64 KiB, a slow broker or gRPC client would be cut off after a few hundred small messages.
-Buffer.poolSize = 8 * 1024;
+shrinkBufferPool();
 
 /** The longest delay that Node's timers support. */
 const TIMER_MS_MAX = 2 ** 31 - 1;

@@ -3,6 +3,7 @@ import { type MessagePort, parentPort, workerData } from "node:worker_threads";
 import { isDiskFullError } from "../../../platform/files/directory.ts";
 import { isDiskFull } from "../../../platform/files/disk-space.ts";
 import { InvariantError, invariant } from "../../../platform/invariant.ts";
+import { shrinkBufferPool } from "../../../platform/process/buffer-pool.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
 import { TransactionLostError } from "../apply/command-runner.ts";
 import { DraftRunner } from "../apply/draft-runner.ts";
@@ -348,6 +349,7 @@ async function main(port: MessagePort, options: WorkerOptions | FileJob): Promis
   // up only long queries, by a fifth. `--liftoff-only` would not work, because without SSE4.1 the baseline compiler cannot compile every
   // function.
   setFlagsFromString("--no-wasm-tier-up --no-wasm-dynamic-tiering");
+  shrinkBufferPool();
   if (options.kind !== "serve") {
     const wasm = await loadSqliteWasm();
     port.postMessage(await doFileJob(wasm, options));
