@@ -1,7 +1,7 @@
 #!/bin/sh
 # Makes this machine the server of the fleet @FLEET@: installs Mosquitto, nginx, a registry and VictoriaMetrics, and runs them
 # with the files in this directory. The directory must stay where it is. Run the script again after you have moved it, edited a file,
-# run `trivet fleet upgrade`, or installed a new trivet-node.
+# or run `trivet fleet upgrade`.
 set -eu
 
 directory=$(dirname "$(realpath "$0")")

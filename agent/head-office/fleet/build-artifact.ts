@@ -56,6 +56,7 @@ export interface Build {
  * gets an artifact of its own, unless `--compatible` is given. Throws a `UsageError`.
  */
 export function planBuilds(files: readonly string[], args: ParsedArguments): readonly Build[] {
+  assertOneVersion(files);
   const release = describeRelease(findMainFile(files), args);
   const byArchitecture = Map.groupBy(files, (file) =>
     ARCHITECTURES.find((each) => each === parseFileName(file).architecture),
@@ -70,6 +71,18 @@ export function planBuilds(files: readonly string[], args: ParsedArguments): rea
   }));
   for (const build of builds) assertComplete(build, files);
   return builds;
+}
+
+/** A pattern such as `trivet_*.deb` may also match an older release. Throws a `UsageError` then. */
+function assertOneVersion(files: readonly string[]): void {
+  const packages = files.filter((file) => parseFileName(file).name !== undefined);
+  const byPackage = Map.groupBy(packages, (file) => {
+    const { name, architecture } = parseFileName(file);
+    return `${name} ${architecture}`;
+  });
+  const repeated = byPackage.values().find(({ length }) => length > 1);
+  if (repeated !== undefined)
+    throw new UsageError(`${repeated.join(" and ")} are the same package. Pass only the version to install`);
 }
 
 /** Returns the file after which the release is named: the first one, except that Node beside the agent is part of the agent's release. */

@@ -1,6 +1,6 @@
 import { execFileSync } from "node:child_process";
 import { existsSync, globSync, readFileSync, statSync } from "node:fs";
-import { appendFile, chmod, rename, rm } from "node:fs/promises";
+import { appendFile, chmod, rename, rm, symlink } from "node:fs/promises";
 import { t } from "tap";
 import { openSealedValues } from "../../../agent/services/fleet/document/fleet-document.ts";
 import { parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
@@ -61,7 +61,7 @@ await t.test("server/ of fe4f2127 becomes that of a new fleet, with its own keys
   t.strictSame(readFiles(desk, FROM_RELEASE), readFiles(await createTwin(desk), FROM_RELEASE));
   t.match(await desk.read(BROKER_UNIT), "\nExecStart=/usr/lib/trivet-node/node broker.mjs\n");
   t.ok(statSync(desk.path("server/install.sh")).mode & 0o100, "the script can still be run");
-  t.equal(await desk.run("fleet upgrade"), "Nothing was changed.\n");
+  t.match(await desk.run("fleet upgrade"), /^Nothing was changed\.\n/);
 });
 
 await t.test("an edit is merged, and a conflict changes nothing until it is resolved", async (t) => {
@@ -77,6 +77,8 @@ await t.test("an edit is merged, and a conflict changes nothing until it is reso
     const stderr = new RegExp(`same lines.* mv ${store}.merge ${store}\\n$`, "s");
     t.match(await desk.try("fleet upgrade"), { code: 1, stderr }, `the ${attempt} attempt`);
   }
+  await rm(desk.path(`${store}.merge`));
+  t.match(await desk.try("fleet upgrade"), { code: 1, stderr: /same lines/ }, "deleting it resolves nothing");
   t.strictSame(readFiles(desk, live), before);
 
   await rename(desk.path(`${store}.merge`), desk.path(store));
@@ -88,6 +90,17 @@ await t.test("an edit is merged, and a conflict changes nothing until it is reso
   t.equal(statSync(desk.path(store)).mode & 0o777, 0o750, "a script would still be executable");
   t.match(await desk.read(BROKER_UNIT), /trivet-node\/node broker\.mjs.*LimitNOFILE=99999/s);
   t.match(await desk.read("server/nginx.conf"), "worker_connections 9999");
+});
+
+await t.test("a file that was saved on Windows has no edits, and a link stays a link", async (t) => {
+  const desk = openReleasedDesk();
+  await edit(desk, "server/systemd/trivet-backups.service", /\n/g, "\r\n");
+  await edit(desk, "server/install.sh", /^/, "\uFEFF");
+  await rename(desk.path(BROKER_UNIT), desk.path("broker.service"));
+  await symlink(desk.path("broker.service"), desk.path(BROKER_UNIT));
+  await desk.run("fleet upgrade");
+  t.strictSame(readFiles(desk, FROM_RELEASE), readFiles(await createTwin(desk), FROM_RELEASE));
+  t.equal(await desk.read("broker.service"), await desk.read(BROKER_UNIT));
 });
 
 await t.test("a later upgrade starts from the templates that the directory has recorded", async (t) => {
@@ -148,7 +161,7 @@ await t.test("the directory of 53a7e0c1", async (t) => {
     t.equal(await unseal("0007.yaml", "0007"), "token of 0007", "also one that was only published");
     const withoutValues = (text: string) => text.replace(/sealed: \S+/g, "");
     t.equal(withoutValues(await desk.read("fleet.yaml")), withoutValues(document));
-    t.equal(await desk.run("fleet upgrade"), "Nothing was changed.\n");
+    t.match(await desk.run("fleet upgrade"), /^Nothing was changed\.\n/);
   });
 
   await t.test("server/ is that of a new fleet, with its own keys, passwords and edit", async (t) => {

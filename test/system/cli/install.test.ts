@@ -42,7 +42,17 @@ await run(
 
 async function installAndWrite(t: Test, source: string): Promise<void> {
   const prefix = newDirectory("prefix");
-  await run(scratch, "npm", "install", "--global", "--prefer-offline", "--prefix", prefix, source);
+  await run(
+    scratch,
+    "npm",
+    "install",
+    "--global",
+    "--allow-git=all",
+    "--prefer-offline",
+    "--prefix",
+    prefix,
+    source,
+  );
   t.strictSame(
     readdirSync(join(prefix, "lib/node_modules/trivet")).sort(),
     ["LICENSE", "README.md", "dist", "docs", "package.json"],

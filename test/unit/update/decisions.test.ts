@@ -266,6 +266,7 @@ t.test("trivet update create and trivet update add", async (t) => {
   for (const files of [both, both.toReversed()])
     t.match(await create(...files), { code: 0, stdout: /^trivet 2, for arm64\n/ });
   t.match(await create(...both, "trivet-node_26_amd64.deb"), { code: 2, stderr: /one artifact for each/ });
+  t.match(await create("trivet_1_all.deb", ...both), { code: 2, stderr: /are the same package/ });
   const mixed = ["till_12_arm64.deb", "trivet-node_26_amd64.deb"];
   t.match(await create(...mixed), { code: 2, stderr: /no package till for amd64/ });
   t.match(await create(...mixed, "--compatible", "amd64"), { code: 0, stdout: /^till 12, for amd64\n/ });

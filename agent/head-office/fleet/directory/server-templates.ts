@@ -1,5 +1,5 @@
 import { existsSync } from "node:fs";
-import { mkdir, readFile } from "node:fs/promises";
+import { mkdir, readFile, realpath } from "node:fs/promises";
 import { isIPv6 } from "node:net";
 import { dirname, join } from "node:path";
 import { isLoopbackHost } from "../../../core/config/setting-kind.ts";
@@ -56,11 +56,12 @@ export function fillTemplate(template: string, { fleet, host, updatesPath }: Ser
   return template.replace(/@(\w+)@/g, (all, variable) => `${values[variable] ?? all}`);
 }
 
-/** An existing file keeps its mode. */
+/** An existing file keeps its mode, and a link keeps its target. */
 export async function writeServerFile(name: string, text: string): Promise<void> {
   const path = join(SERVER, name);
   await mkdir(dirname(path), { recursive: true });
-  await replaceFileAt(path, text, name.endsWith(".sh") && !existsSync(path) ? 0o755 : undefined);
+  if (existsSync(path)) await replaceFileAt(await realpath(path), text);
+  else await replaceFileAt(path, text, name.endsWith(".sh") ? 0o755 : undefined);
 }
 
 /** Resolves with the names of the programs that were missing or different. */

@@ -1,9 +1,9 @@
-import { existsSync, statSync } from "node:fs";
+import { existsSync, readFileSync, statSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
-import { parseJsonObject } from "../../../platform/encoding/codec.ts";
+import { float, json, mapOf, object, parseJsonObject, text } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { ACL } from "../directory/server.ts";
@@ -23,10 +23,13 @@ import { type Merged, mergeText } from "./merge-text.ts";
 /**
  * Each file of `server/` gets a three-way merge of the template that it was made from, the operator's version, and this release's template.
  * The services may be running on these files, so a conflict changes none of them. It goes to `NAME.merge`, which the operator resolves and
- * moves to `NAME`. From then on, that file counts as an edit of the new template. Passwords and certificates have no template.
+ * moves to `NAME`. Once `NAME` has changed, it counts as an edit of the new template. Passwords and certificates have no template.
  */
 
 const MERGE = ".merge";
+/** Has the open conflicts, by name: the release's template, and when the operator's file had last been modified. */
+const CONFLICTS_FILE = `${SERVER}/conflicts.json`;
+const CONFLICTS = json(mapOf(object({ template: text, modifiedMs: float })));
 
 /** Paths in the fleet's directory. */
 export interface Refreshed {
@@ -38,7 +41,8 @@ export interface Refreshed {
 /** Rejects with `conflict` if the operator must decide something first. An interrupted run can be repeated. */
 export async function refreshServer(server: Server): Promise<Refreshed> {
   const { current, ...earlier } = await readTemplates();
-  const recorded = readRecord() ?? earlier[existsSync(join(SERVER, "broker.json")) ? "fe4f2127" : "53a7e0c1"];
+  const original = readRecord() ?? earlier[existsSync(join(SERVER, "broker.json")) ? "fe4f2127" : "53a7e0c1"];
+  const recorded = { ...original, ...readResolved() };
   const fill = (template = ""): string => fillTemplate(template, server);
   const names = Object.keys(current);
   assertResolved(names);
@@ -47,14 +51,12 @@ export async function refreshServer(server: Server): Promise<Refreshed> {
     ...mergeFile(name, fill(recorded[name]), fill(current[name])),
   }));
 
-  const conflicts = merges.filter(({ hasConflict }) => hasConflict);
-  for (const { name, text } of conflicts)
-    await replaceFileAt(pathOf(name) + MERGE, text, statSync(pathOf(name)).mode);
-  // This also comes before any change, after which the files would no longer tell which build has written them.
-  await recordTemplates({
-    ...recorded,
-    ...Object.fromEntries(conflicts.map(({ name }) => [name, current[name] ?? ""])),
-  });
+  // This comes before any change, after which the files would no longer tell which build has written them.
+  await recordTemplates(recorded);
+  await writeConflicts(
+    merges.filter(({ hasConflict }) => hasConflict),
+    current,
+  );
   assertResolved(names);
 
   const changed = merges.filter(({ name, text }) => text !== readServerFile(name));
@@ -78,6 +80,32 @@ function readRecord(): Templates | null {
   if (found !== null && Object.values(found).every((text) => typeof text === "string"))
     return found as Templates;
   throw new UsageError(`${TEMPLATES_FILE} is damaged. Restore it from your backup, or from the server`);
+}
+
+async function writeConflicts(
+  conflicts: readonly (Merged & { name: string })[],
+  current: Templates,
+): Promise<void> {
+  if (conflicts.length === 0) return rm(CONFLICTS_FILE, { force: true });
+  const describe = (name: string) => ({
+    template: current[name] ?? "",
+    modifiedMs: statSync(pathOf(name)).mtimeMs,
+  });
+  await replaceFileAt(
+    CONFLICTS_FILE,
+    CONFLICTS.encode(new Map(conflicts.map(({ name }) => [name, describe(name)]))).toString(),
+  );
+  for (const { name, text } of conflicts)
+    await replaceFileAt(pathOf(name) + MERGE, text, statSync(pathOf(name)).mode);
+}
+
+/** Returns the templates of the conflicts whose files have changed since. Merely deleting a `.merge` file resolves nothing. */
+function readResolved(): Templates {
+  const conflicts = existsSync(CONFLICTS_FILE) ? CONFLICTS.tryDecode(readFileSync(CONFLICTS_FILE)) : null;
+  const resolved = [...(conflicts ?? [])].filter(
+    ([name, { modifiedMs }]) => statSync(pathOf(name), { throwIfNoEntry: false })?.mtimeMs !== modifiedMs,
+  );
+  return Object.fromEntries(resolved.map(([name, { template }]) => [name, template]));
 }
 
 function assertResolved(names: readonly string[]): void {
@@ -108,8 +136,9 @@ function mergeFile(name: string, before: string, release: string): Merged {
   return { ...merged, text: merged.text + issued.map((block) => `\n${block}\n`).join("") };
 }
 
+/** An editor on Windows may have added a byte order mark and carriage returns, which are no edits. */
 function readServerFile(name: string): string | null {
-  return existsSync(pathOf(name)) ? readTextFile(pathOf(name)) : null;
+  return existsSync(pathOf(name)) ? readTextFile(pathOf(name)).replace(/^\uFEFF|\r(?=\n)/g, "") : null;
 }
 
 function pathOf(name: string): string {

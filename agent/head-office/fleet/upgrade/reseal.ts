@@ -1,5 +1,5 @@
 import type { KeyObject } from "node:crypto";
-import { existsSync, globSync, readFileSync, realpathSync, statSync } from "node:fs";
+import { accessSync, constants, existsSync, globSync, readFileSync, realpathSync, statSync } from "node:fs";
 import { readTextFile } from "../../../cli/read-text-file.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { sealValue } from "../../../services/fleet/document/fleet-document.ts";
@@ -70,9 +70,17 @@ async function recoverDocuments(fleet: Fleet): Promise<void> {
 
 function listDocuments(): readonly string[] {
   const exclude = [PUBLISHED, SECRETS, SERVER, "**/node_modules"];
-  return globSync("**/*.{yaml,yml,json}", { exclude })
-    .filter((path) => statSync(path, { throwIfNoEntry: false })?.isFile())
-    .sort();
+  return globSync("**/*.{yaml,yml,json}", { exclude }).filter(isReadableFile).sort();
+}
+
+/** This desk cannot publish a file that it cannot read, so that is none of its documents. */
+function isReadableFile(path: string): boolean {
+  try {
+    accessSync(path, constants.R_OK);
+    return statSync(path).isFile();
+  } catch {
+    return false;
+  }
 }
 
 function hasOldValue(text: string): boolean {

@@ -19,7 +19,8 @@ export async function upgrade(args: ParsedArguments): Promise<number> {
   const server = serverOf(fleet);
   const completed = isMainDesk && isOldFleet(fleet) ? completeFleet(fleet, server.host, args) : null;
 
-  const refreshed = isMainDesk && fleet.hasServer ? await refreshServer(server) : { changed: [], unused: [] };
+  const hasServer = isMainDesk && fleet.hasServer;
+  const refreshed = hasServer ? await refreshServer(server) : { changed: [], unused: [] };
   const resealed = await resealDocuments(fleet);
   const changed = [...refreshed.changed, ...resealed.converted];
   if (await convertOwnGrant()) changed.push(OWN_GRANT);
@@ -34,7 +35,7 @@ export async function upgrade(args: ParsedArguments): Promise<number> {
 
   printResult(args, { changed, unused: refreshed.unused, unconverted: resealed.unconverted }, [
     changed.length > 0 ? `Upgraded ${changed.join(", ")}.` : "Nothing was changed.",
-    ...describeServer(refreshed),
+    ...(hasServer ? describeServer(refreshed) : []),
     ...(completed === null ? [] : describeConversion()),
     ...describeDocuments(resealed),
   ]);
@@ -46,15 +47,12 @@ function serverOf({ fleet, broker, registry, updates }: Fleet): Server {
   return { fleet, host, updatesPath: URL.parse(updates ?? "")?.pathname ?? "" };
 }
 
-function describeServer({ changed, unused }: Refreshed): readonly string[] {
-  const lines = unused.map(
-    (path) => `This release does not use ${path}. It stays, because you have edited it.`,
-  );
-  if (changed.length > 0)
-    lines.push(
-      `On the server, install this release's trivet-node, and run sudo ${SERVER}/install.sh. If that is another machine, copy ${SERVER}/ there in between.`,
-    );
-  return lines;
+/** The last step is there even if nothing has changed, because an earlier run may have ended before it could say that. */
+function describeServer({ unused }: Refreshed): readonly string[] {
+  return [
+    ...unused.map((path) => `This release does not use ${path}. It stays, because you have edited it.`),
+    `On the server, install this release's trivet-node, and run sudo ${SERVER}/install.sh. If that is another machine, copy ${SERVER}/ there in between.`,
+  ];
 }
 
 function describeConversion(): readonly string[] {
