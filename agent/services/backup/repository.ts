@@ -1,5 +1,6 @@
+import { setTimeout as delay } from "node:timers/promises";
 import * as v from "valibot";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Enrolment } from "../fleet/site/enrolment.ts";
 import { type Backup, parseTags } from "./backup.ts";
 import { failure, hasFile, type Listing, listFiles, removeFile } from "./repository-files.ts";
@@ -7,6 +8,7 @@ import { type RepositoryAccess, type ResticOptions, runRestic } from "./restic.t
 
 /** A running restic replaces its lock every 5 minutes. */
 const STALE_LOCK_MS = 30 * 60_000;
+const INIT_RETRY_MS = 3_000;
 /** With less room than this, a backup would only waste the uplink. */
 const ROOM_BYTES_MIN = 16 * 1024 * 1024;
 /** A thief may have added any number of snapshots, so only the first ones are read. */
@@ -100,7 +102,16 @@ export class Repository {
       );
     if (room.disk < ROOM_BYTES_MIN)
       throw failure(this.access, "has a full disk. Run trivet backup prune, or enlarge the disk");
-    if (!(await this.exists(options.signal))) await runRestic(this.access, ["init"], options);
+    while (!(await this.exists(options.signal)))
+      try {
+        await runRestic(this.access, ["init"], options);
+        return;
+      } catch (error) {
+        // Another `restic init` has written its key, for example one that a restore has just interrupted. Either its config follows, or
+        // the fleet's server removes that key after a minute.
+        if (!messageOf(error).includes("Key Exists")) throw error;
+        await delay(INIT_RETRY_MS);
+      }
   }
 
   exists(signal: AbortSignal): Promise<boolean> {

@@ -125,7 +125,8 @@ t.test("a site can add to its own backups, and do nothing else", async (t) => {
 
   await t.test("a power cut while a repository is created is no dead end", async (t) => {
     t.equal(await other.add(`${other.url}/keys`, JUNK), 200);
-    await age(other.directory, UNIT_MS.h);
+    // The server still waits for this key's config, so the backup must wait too.
+    await age(other.directory, 50_000);
     await other.client.backUp("later");
     t.equal(await office.run("backup check 0007"), "0007: 1 backup, no damage\n");
   });
