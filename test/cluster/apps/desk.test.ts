@@ -190,8 +190,10 @@ t.test("apps at the desk", async (t) => {
 
   await t.test("a revoked key's highest version does not block its successor", async (t) => {
     const client = await rogue.connect(t);
+    // The retained message may arrive together with the SUBACK.
+    const retained = once(client, "message");
     await client.subscribeAsync(`${TOPICS.app}till`);
-    const [, present] = await once(client as never, "message");
+    const [, present] = await retained;
     const version = Math.floor(Date.now() / 1_000) + 300 * 86_400;
     const highest = signAppDocument(
       { ...parseAppDocument(present), version },

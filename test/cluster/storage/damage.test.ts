@@ -17,6 +17,13 @@ const TEXT = "x".repeat(500);
 /** Small enough that every log is compacted, so the databases cannot be rebuilt from the log alone. */
 const RETAIN_BYTES = 64 * 1024;
 
+const REPLACED = /differed from the other replicas, and was replaced/;
+
+/** A node goes on reporting that its replica was replaced. */
+function isRepaired(status) {
+  return ownProblems(status).every((problem) => REPLACED.test(problem));
+}
+
 t.test("damaged data is repaired automatically", async (t) => {
   const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
   t.teardown(() => cluster.end());
@@ -43,9 +50,7 @@ t.test("damaged data is repaired automatically", async (t) => {
       // Nodes may first have to rejoin as new members, one at a time.
       await until(`${agent.name}: three voters, no problems`, DEADLINE_MS, async () => {
         const status = await agent.status().catch(() => null);
-        return status?.cluster.votersReachable === 3 &&
-          status.members.length === 3 &&
-          ownProblems(status).length === 0
+        return status?.cluster.votersReachable === 3 && status.members.length === 3 && isRepaired(status)
           ? true
           : null;
       });
@@ -246,7 +251,7 @@ t.test("damaged data is repaired automatically", async (t) => {
     sound.start();
     victim.start();
     await victim.untilStatus("has a replica and a leader", (status) => {
-      return status.raft.leader !== null && ownProblems(status).length === 0;
+      return status.raft.leader !== null && isRepaired(status);
     });
     await write(sound, 1);
     t.equal((await victim.status()).node.memberId, memberId, "it is the same member");
@@ -316,7 +321,7 @@ t.test("damaged data is repaired automatically", async (t) => {
     await victim.untilStatus(
       "serves as if nothing were wrong",
       ({ raft, node, problems }) =>
-        raft.leader !== null && raft.role === "follower" && ownProblems({ node, problems }).length === 0,
+        raft.leader !== null && raft.role === "follower" && isRepaired({ node, problems }),
     );
     t.match(await victim.query("SELECT count(*) FROM kept"), { status: 503, code: "store-damaged" });
     await untilHealthy();
@@ -355,6 +360,7 @@ t.test("damaged data is repaired automatically", async (t) => {
       });
       t.match(found, { results: [{ values: [["after"]] }] });
       await untilHealthy();
+      t.match(ownProblems(await victim.status()).join(), REPLACED);
       t.ok(victim.lines.some((line) => line.includes("differ from the leader's for the same log entry")));
     },
   );
