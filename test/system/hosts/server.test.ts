@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { pathOf, RELEASED_DEB } from "../../harness/programs.ts";
 import { eventually } from "../kubernetes/shop.ts";
 import { buildBoxPackages } from "../release.ts";
 import { shortenVerify } from "../update/packages.ts";
