@@ -5,6 +5,7 @@ import { backupCommand } from "./cli/commands/backup.ts";
 import { captureCommand } from "./cli/commands/capture.ts";
 import { configCommand } from "./cli/commands/config.ts";
 import { hookCommand } from "./cli/commands/hook.ts";
+import { importCommand } from "./cli/commands/import.ts";
 import { installerCommand } from "./cli/commands/installer.ts";
 import { keyCommand } from "./cli/commands/key.ts";
 import {
@@ -18,7 +19,7 @@ import { nodeCommand } from "./cli/commands/node.ts";
 import { recoverCommand } from "./cli/commands/recovery.ts";
 import { restoreCommand } from "./cli/commands/restore.ts";
 import { scoreCommand } from "./cli/commands/score.ts";
-import { importCommand, sqlCommand } from "./cli/commands/sql.ts";
+import { sqlCommand } from "./cli/commands/sql.ts";
 import { statusCommand } from "./cli/commands/status.ts";
 import { tokenCommand } from "./cli/commands/token.ts";
 import { volumeCommand } from "./cli/commands/volume.ts";

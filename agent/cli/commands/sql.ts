@@ -1,11 +1,9 @@
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { READ_LEVELS } from "../../core/datastore/sql-service.ts";
-import { count } from "../../platform/text/count.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
-import { type Command, JSON_FLAG, parseChoice, printResult, UsageError } from "../command.ts";
+import { type Command, parseChoice, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
-import { importRows } from "../sql/import-rows.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { SqlClient } from "../sql/sql-client.ts";
 import { SqlPrompt } from "../sql/sql-prompt.ts";
@@ -63,24 +61,5 @@ export const sqlCommand: Command = {
     const { results } = await client.run({ statements: [args.operand], isTransaction: false });
     const { columns = [], types = [], values = [] } = results[0] ?? {};
     return { columns, types, values };
-  },
-};
-
-const IMPORT_TIMEOUT_MS = 60_000;
-
-export const importCommand: Command = {
-  name: "import",
-  summary: "load a CSV file into a table",
-  operands: "FILE TABLE",
-  flags: [JSON_FLAG, API_FLAG],
-  examples: {
-    "trivet import sales.csv sale":
-      "reads the column names from the first line; creates the table with TEXT columns if needed",
-  },
-  async run(args) {
-    const [path = "", table = ""] = args.operands;
-    const client = new SqlClient(await resolveClusterApis(args), IMPORT_TIMEOUT_MS);
-    const rows = await importRows(path, table, client);
-    printResult(args, { table, rows }, `${table}: ${count(rows, "row")} imported`);
   },
 };

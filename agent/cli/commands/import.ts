@@ -1,0 +1,25 @@
+import { count } from "../../platform/text/count.ts";
+import { API_FLAG } from "../api-flags.ts";
+import { resolveClusterApis } from "../cluster-apis.ts";
+import { type Command, JSON_FLAG, printResult } from "../command.ts";
+import { importRows } from "../sql/import-rows.ts";
+import { SqlClient } from "../sql/sql-client.ts";
+
+const IMPORT_TIMEOUT_MS = 60_000;
+
+export const importCommand: Command = {
+  name: "import",
+  summary: "load a CSV file into a table",
+  operands: "FILE TABLE",
+  flags: [JSON_FLAG, API_FLAG],
+  examples: {
+    "trivet import sales.csv sale":
+      "reads the column names from the first line; creates the table with TEXT columns if needed",
+  },
+  async run(args) {
+    const [path = "", table = ""] = args.operands;
+    const client = new SqlClient(await resolveClusterApis(args), IMPORT_TIMEOUT_MS);
+    const rows = await importRows(path, table, client);
+    printResult(args, { table, rows }, `${table}: ${count(rows, "row")} imported`);
+  },
+};
