@@ -3,10 +3,16 @@ import { count } from "../platform/text/count.ts";
 import { printable } from "../platform/text/text.ts";
 import { drawTable, widthOf } from "../platform/text/text-table.ts";
 
-/** The output formats, named as in the sqlite3 shell. */
+/** The output formats. They are named as in the sqlite3 shell, whose `csv` is our `raw-csv`. */
 export type SqlMode = keyof typeof MODES;
 
-const MODES = { table: formatTable, csv: formatCsv, json: formatJson, line: formatLines };
+const MODES = {
+  table: formatTable,
+  csv: (result: SqlResult) => formatCsv(result, spreadsheetField),
+  "raw-csv": (result: SqlResult) => formatCsv(result, rawField),
+  json: formatJson,
+  line: formatLines,
+};
 
 export const SQL_MODES = Object.keys(MODES) as readonly SqlMode[];
 
@@ -16,16 +22,35 @@ export function formatResult(result: SqlResult, mode: SqlMode): readonly string[
 }
 
 /** Formats RFC 4180 CSV with a header line. As in sqlite3, NULL is an empty field, an empty string is "", and a write prints nothing. */
-function formatCsv({ columns, types = [], values = [] }: SqlResult): readonly string[] {
+function formatCsv(
+  { columns, types = [], values = [] }: SqlResult,
+  formatField: (text: string) => string,
+): readonly string[] {
   if (columns === undefined) return [];
-  const rows = values.map((row) => row.map((value, at) => formatValue(value, types[at])));
-  return [columns, ...rows].map((row) => row.map(csvField).join(","));
+  const formatCell = (value: unknown, at: number): string => {
+    const text = formatValue(value, types[at]);
+    return text === null || isNumber(value) ? (text ?? "") : formatField(text);
+  };
+  return [columns, ...values].map((row) => row.map(formatCell).join(","));
 }
 
-function csvField(text: string | null): string {
-  if (text === null) return "";
-  // Like sqlite3, quote empty strings and strings with whitespace, quotes, commas or non-ASCII characters.
-  return /^$|[^!#-&(-+\--~]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
+/** Like sqlite3, quotes empty strings and strings with whitespace, quotes, commas or non-ASCII characters. */
+function rawField(text: string): string {
+  return /^$|[^!#-&(-+\--~]/.test(text) ? quoteField(text) : text;
+}
+
+/** What a spreadsheet takes for a formula (OWASP, "CSV Injection"). Some trim a field first, or accept the full-width signs. */
+const FORMULA = /^\s*[=+\-@＝＋－＠]|^[\t\r]/;
+const NEGATIVE_NUMBER = /^-\d+(?:\.\d+)?$/;
+
+/** An apostrophe makes a spreadsheet show a formula as text. Semicolons are quoted, because many spreadsheets split a line there. */
+function spreadsheetField(text: string): string {
+  if (FORMULA.test(text) && !NEGATIVE_NUMBER.test(text)) return quoteField(`'${text}`);
+  return text.includes(";") ? quoteField(text) : rawField(text);
+}
+
+function quoteField(text: string): string {
+  return `"${text.replaceAll('"', '""')}"`;
 }
 
 /** Prints an array with one object per row. Column order and duplicate names are preserved. A write prints nothing. */

@@ -24,7 +24,7 @@ export async function runAndPrint(shell: SqlShell, request: SqlRequest, signal?:
   } catch (cause) {
     const [sql = "", ...more] = request.statements;
     if (!isTrivetError(cause, "result-too-large") || more.length > 0) throw cause;
-    if (shell.mode === "csv") return printAll(querySnapshot(sql, shell.client.apis), "csv");
+    if (shell.mode.endsWith("csv")) return printAll(querySnapshot(sql, shell.client.apis), shell.mode);
     throw new TrivetError(cause.code, `${cause.message} Use --mode csv to get the full result.`, { cause });
   }
 }
@@ -47,6 +47,6 @@ export async function printAll(
   let titles = 0;
   for await (const result of batches) {
     if (!printData(formatResult(result, mode).slice(titles))) await once(process.stdout, "drain");
-    titles = mode === "csv" ? 1 : 0;
+    titles = mode.endsWith("csv") ? 1 : 0;
   }
 }

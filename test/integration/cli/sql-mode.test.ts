@@ -39,9 +39,10 @@ t.test("awkward values look as sqlite3 prints them", async (t) => {
     values: [AWKWARD.map(([, value]) => value), AWKWARD.map(([, value]) => value)],
   };
   const select = `SELECT ${AWKWARD.map(([sql], nth) => `${sql} AS "${answer.columns[nth]}"`)}`;
-  for (const mode of ["csv", "line", "json"] as const) {
+  for (const mode of ["raw-csv", "line", "json"] as const) {
     const sql = `${select} UNION ALL ${select}`;
-    const { stdout } = await promisify(execFile)("sqlite3", [`-${mode}`, "-header", ":memory:", sql]);
+    const flag = `-${mode.replace("raw-", "")}`;
+    const { stdout } = await promisify(execFile)("sqlite3", [flag, "-header", ":memory:", sql]);
     const printed = `${formatResult(answer, mode).join("\n")}\n`;
     if (mode === "json") t.strictSame(JSON.parse(printed), JSON.parse(stdout));
     else t.equal(printed, stdout, mode);

@@ -25,10 +25,30 @@ t.test("formatResult() prints rows as sqlite3 does in the mode of that name", as
   t.equal(formatResult(rows, "table").at(-1), "2 rows");
 });
 
-/**
- * Each value as SQL, as the API returns it, and its type. The digits of the last ones depend on the version of sqlite3, so they are
- * not compared with its output.
- */
+t.test("in CSV, text that a spreadsheet would run stays text, and numbers stay numbers", async (t) => {
+  const fields = (mode: "csv" | "raw-csv", values: readonly unknown[]) =>
+    formatResult({ columns: ["=name"], values: values.map((value) => [value]) }, mode);
+  t.strictSame(fields("csv", ["=1+1", "+49 30", "-2+3", "@SUM(A1)", "\t=1", " =1", "＝1", "a;=1", "a=1"]), [
+    `"'=name"`,
+    `"'=1+1"`,
+    `"'+49 30"`,
+    `"'-2+3"`,
+    `"'@SUM(A1)"`,
+    `"'\t=1"`,
+    `"' =1"`,
+    `"'＝1"`,
+    `"a;=1"`,
+    "a=1",
+  ]);
+  t.strictSame(fields("csv", [-5, -0.5, -3e-7, -(2n ** 60n), "-2.50"]).slice(1), [
+    "-5",
+    "-0.5",
+    "-3.0e-07",
+    "-1152921504606846976",
+    "-2.50",
+  ]);
+  t.strictSame(fields("raw-csv", ["=1+1", "-2+3"]), ["=name", "=1+1", "-2+3"]);
+});
 
 t.test("only the modes for humans print anything for a write", async (t) => {
   t.strictSame([formatResult(write, "csv"), formatResult(write, "json")], [[], []]);
