@@ -124,6 +124,15 @@ const PATCHES = [
     ["result += ", "void "],
     ["return result;", "return JSON.parse(text.slice(start, i));"],
   ]),
+  // js-yaml defines its tags and schemas when it loads. Marked as pure, those that a program does not use are left out.
+  patch(
+    "js-yaml",
+    /node_modules.js-yaml.dist.js-yaml\.mjs$/,
+    ["defineScalarTag(", "defineSequenceTag(", "defineMappingTag(", "new Schema("].map((call) => [
+      ` = ${call}`,
+      ` = /* @__PURE__ */ ${call}`,
+    ]),
+  ),
 ];
 
 /**
