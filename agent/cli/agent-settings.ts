@@ -1,4 +1,4 @@
-import { existsSync, readFileSync, statSync } from "node:fs";
+import { existsSync, statSync } from "node:fs";
 import { hostname } from "node:os";
 import { join } from "node:path";
 import { ConfigError } from "../core/config/config-error.ts";
@@ -12,6 +12,7 @@ import { parseCertificates } from "../core/tls/server-trust.ts";
 import { namesWithBackup } from "../platform/files/atomic-file.ts";
 import { isOpenToOthers } from "../platform/files/directory.ts";
 import { NodeDirectory } from "../platform/files/node-directory.ts";
+import { readSmallFile } from "../platform/files/read-small-file.ts";
 import { decodeUtf8 } from "../platform/text/text.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import type { FlagSpec, ParsedArguments } from "./command.ts";
@@ -42,7 +43,7 @@ export async function agentSettings(args: ParsedArguments, env: NodeJS.ProcessEn
       isList ? args.list(name) : args.text(name),
     ]),
   );
-  const readFile = (path: string): string => decodeUtf8(readFileSync(path));
+  const readFile = (path: string): string => decodeUtf8(readSmallFile(path));
   const machine = { hostname: hostname(), hasKeys, ...servicePaths(env) };
   type Known = Pick<Machine, "cluster" | "brokers" | "isNetworked">;
   const load = (known: Known, remote: RemoteSettings = {}): SettingsFound =>
@@ -140,7 +141,7 @@ export function readClusterKey(path: string): { readonly key: Uint8Array; readon
     throw new ConfigError([{ setting: "key", source, found, allowed }]);
   };
   try {
-    const text = readFileSync(path, "latin1");
+    const text = readSmallFile(path).toString("latin1");
     const key = parseClusterKey(text);
     const allowed = "a cluster key must be 32 bytes, in hex or base64. Generate one with `trivet key create`";
     if (key === undefined) return fail(`an invalid key (${text.trim().length} characters)`, allowed);
@@ -164,7 +165,7 @@ function readJoinToken({ token, tokenFile }: Pick<Settings, "token" | "tokenFile
   };
   let text = token ?? "";
   try {
-    if (token === null && tokenFile !== null) text = readFileSync(tokenFile, "latin1");
+    if (token === null && tokenFile !== null) text = readSmallFile(tokenFile).toString("latin1");
   } catch (error) {
     return fail(`an error (${messageOf(error)})`);
   }
@@ -186,7 +187,7 @@ export async function storedClusterName(dataPath: string): Promise<string | unde
 /** Returns the PEM certificates in a file, without any other blocks. Throws a `ConfigError` if there are none or one is corrupt. */
 export function readAuthorities(path: string): string {
   try {
-    const certificates = parseCertificates(readFileSync(path, "latin1"));
+    const certificates = parseCertificates(readSmallFile(path).toString("latin1"));
     if (certificates === null) throw new Error("missing or corrupt certificate");
     return certificates.join("");
   } catch (error) {

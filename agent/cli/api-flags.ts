@@ -1,6 +1,7 @@
-import { accessSync, constants, readFileSync } from "node:fs";
+import { accessSync, constants } from "node:fs";
 import type { Agent } from "node:http";
 import { hostOfUrl, isLoopbackHost } from "../core/config/setting-kind.ts";
+import { readSmallFile } from "../platform/files/read-small-file.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import { type FlagSpec, type ParsedArguments, type RemoteSite, UsageError } from "./command.ts";
 
@@ -81,7 +82,7 @@ function parseUrl(text: string, source: string): string {
 
 function read(path: string, what: string): string {
   try {
-    return readFileSync(path, "latin1");
+    return readSmallFile(path).toString("latin1");
   } catch (error) {
     throw new UsageError(`cannot read ${what}: ${messageOf(error)}`);
   }

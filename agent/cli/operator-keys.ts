@@ -1,5 +1,5 @@
 import type { KeyObject } from "node:crypto";
-import { closeSync, constants, existsSync, openSync, readFileSync } from "node:fs";
+import { closeSync, constants, existsSync, openSync } from "node:fs";
 import { join } from "node:path";
 import { SETTINGS } from "../core/config/settings.ts";
 import { IDENTITY_FILE, parseIdentity } from "../core/membership/data/identity.ts";
@@ -8,6 +8,7 @@ import { operatorToken } from "../core/security/keys/operator-token.ts";
 import { systemClock } from "../platform/clock.ts";
 import type { ClusterKey, KeyRing } from "../platform/crypto/cluster-key.ts";
 import { firstValid, namesWithBackup } from "../platform/files/atomic-file.ts";
+import { readSmallFile } from "../platform/files/read-small-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { type ApiAddress, isLoopbackApi, resolveApis } from "./api-flags.ts";
 import type { FlagSpec, ParsedArguments } from "./command.ts";
@@ -94,7 +95,7 @@ function read(path: string): readonly Buffer[] {
 function readWithoutFollowing(path: string): Buffer {
   const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK);
   try {
-    return readFileSync(file);
+    return readSmallFile(file);
   } finally {
     closeSync(file);
   }

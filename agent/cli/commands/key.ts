@@ -1,6 +1,6 @@
 import { generateKeyPairSync, type KeyObject } from "node:crypto";
 import { existsSync } from "node:fs";
-import { readFile, writeFile } from "node:fs/promises";
+import { writeFile } from "node:fs/promises";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
@@ -26,6 +26,7 @@ import {
 import { confirmNewKey, followNewKey, YES_FLAG } from "../confirm.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG, readActiveKey, readKeyRing, resolveDataPath } from "../operator-keys.ts";
+import { readTextFile } from "../read-text-file.ts";
 
 const DEFAULT_CLUSTER = SETTINGS.cluster.defaultOf({ hostname: "" });
 
@@ -251,7 +252,7 @@ function recoveryPath(args: ParsedArguments): string {
 }
 
 async function sendRecoveryKey(args: ParsedArguments): Promise<void> {
-  const key = await readFile(recoveryPath(args), "utf8");
+  const key = readTextFile(recoveryPath(args));
   await callRecoveryKey(args, "import", key);
 }
 

@@ -1,9 +1,12 @@
 import { isUtf8 } from "node:buffer";
 
-/** Decodes UTF-8 strictly. Throws on invalid bytes, which `toString` would replace with U+FFFD. */
+/**
+ * Decodes a text file, without its byte order mark. Throws on invalid bytes, which `toString` would replace with U+FFFD. Also throws on
+ * NUL, which no text has: without a byte order mark, ASCII in UTF-16 is valid UTF-8.
+ */
 export function decodeUtf8(bytes: Buffer): string {
-  if (isUtf8(bytes)) return bytes.toString();
-  throw new Error("invalid UTF-8 (convert the file, for example with iconv -f latin1 -t utf8)");
+  if (isUtf8(bytes) && !bytes.includes(0)) return new TextDecoder().decode(bytes);
+  throw new Error("invalid UTF-8. If the text is in UTF-16 or Windows-1252, save it as UTF-8");
 }
 
 /** Removes the brackets that a URL puts around an IPv6 address. */
