@@ -1,8 +1,13 @@
+import { request as requestPlainly } from "node:http";
+import { request as requestOverTls } from "node:https";
+import { text } from "node:stream/consumers";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { responseTo } from "../../platform/async/http-response.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { COMMAND_HEADER, DEFAULT_ADDRESS, readToken, TOKEN_FILE } from "./web-server.ts";
 
 const REQUEST_TIMEOUT_MS = 180_000;
+const RESPONSE_BYTES_MAX = 32 * 1024 * 1024;
 
 /** The flags of a command that asks a running collector. */
 export const COLLECTOR_FLAGS: readonly FlagSpec[] = [
@@ -24,15 +29,20 @@ export async function callCollector(args: ParsedArguments, method: string, path:
     token === null ? {} : { authorization: `Basic ${Buffer.from(`:${token}`).toString("base64")}` };
   const headers = { [COMMAND_HEADER]: "verify", ...login };
   const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
-  const response = await fetch(`${base.replace(/\/$/, "")}/${path}`, { method, headers, signal }).catch(
-    (error: Error) => {
-      const message = `Cannot reach the collector at ${base}: ${messageOf(error.cause ?? error)}. Start trivet fleet collect, or name its page with --collector URL.`;
-      throw new TrivetError("command-failed", message);
-    },
-  );
-  const text = await response.text();
-  if (response.ok) return text;
-  if (response.status === 401)
+  const request = base.startsWith("https:") ? requestOverTls : requestPlainly;
+  const sent = request(`${base.replace(/\/$/, "")}/${path}`, { method, headers, signal }).end();
+  const fail = (error: unknown): never => {
+    const message = `Cannot reach the collector at ${base}: ${messageOf(error)}. Start trivet fleet collect, or name its page with --collector URL.`;
+    throw new TrivetError("command-failed", message);
+  };
+  const response = await responseTo(sent, RESPONSE_BYTES_MAX).catch(fail);
+  const body = await text(response).catch(fail);
+  const { statusCode = 0 } = response;
+  if (statusCode < 300) return body;
+  if (statusCode === 401)
     throw new UsageError("The collector needs its token. Pass it with --token-file FILE");
-  throw new TrivetError("command-failed", text.trim().slice(0, 1_000));
+  throw new TrivetError(
+    "command-failed",
+    body.trim().slice(0, 1_000) || `The collector responds with HTTP ${statusCode}.`,
+  );
 }

@@ -1,10 +1,10 @@
 import { isUtf8 } from "node:buffer";
-import { buffer } from "node:stream/consumers";
 import { EXIT_CODE, type ParsedArguments, printNote, printResult, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
 import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
+import { readAtMost } from "../../platform/async/read-at-most.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { PATCHES } from "../../services/fleet/artifact.ts";
@@ -109,9 +109,13 @@ export async function seal(args: ParsedArguments): Promise<void> {
   printResult(args, value, `{ sealed: ${value.sealed} }`);
 }
 
+/** Kubernetes' limit for a Secret. */
+const SECRET_BYTES_MAX = 1024 * 1024;
+
 /** Reads a text from stdin, without its last line break. Rejects with a `UsageError`. */
 export async function readSecret(command: string): Promise<string> {
-  const bytes = await buffer(process.stdin);
+  const bytes = await readAtMost(process.stdin, SECRET_BYTES_MAX);
+  if (bytes === null) throw new UsageError("The secret exceeds the limit of 1 MiB");
   if (!isUtf8(bytes))
     throw new UsageError("The input is not valid UTF-8. Convert it, or encode it with base64");
   const text = new TextDecoder().decode(bytes).replace(/\r?\n$/, "");

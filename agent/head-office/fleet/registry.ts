@@ -1,11 +1,12 @@
 import { createReadStream, existsSync, type ReadStream } from "node:fs";
 import type { IncomingMessage } from "node:http";
 import { Readable } from "node:stream";
-import { text } from "node:stream/consumers";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { formatMib, showWhile } from "../../cli/transfer.ts";
 import { isWebUrl } from "../../core/config/setting-kind.ts";
+import { readAtMost } from "../../platform/async/read-at-most.ts";
 import { type JsonObject, parseJsonObject } from "../../platform/encoding/codec.ts";
+import { printable } from "../../platform/text/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { repositoryUrl } from "../../services/apps/format/catalog.ts";
 import { type Blob, describeBlob, distinct } from "../../services/apps/format/release.ts";
@@ -18,6 +19,8 @@ import { readPassword, secretPath } from "./directory/secrets.ts";
 const MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json";
 const EMPTY = Buffer.from("{}");
 const JSON_BYTES_MAX = 4 * 1024 * 1024;
+const ERROR_BYTES_MAX = 1024 * 1024;
+const MESSAGE_LENGTH_MAX = 500;
 /** The repository of packages and systems, on the fleet's own server. */
 export const ARTIFACTS = "software/artifacts";
 /** Holds the `USER:PASSWORD` with which the sites download from an operator's own registry. */
@@ -111,7 +114,7 @@ export class Repository {
   /** Like `open`, for a blob that fits into memory. */
   async read(blob: Blob): Promise<Buffer | null> {
     const response = await this.open(blob);
-    return response && readAtMost(response, blob.bytes);
+    return response && this.#readBody(response, blob.bytes);
   }
 
   /** Resolves with the annotations of an artifact, or with none if there is no such tag. */
@@ -165,7 +168,7 @@ export class Repository {
 
   async #readJson(path: string): Promise<JsonObject> {
     const response = await this.#call(path, { headers: { accept: `${MANIFEST_TYPE}, application/json` } });
-    return (response && parseJsonObject(await readAtMost(response, JSON_BYTES_MAX))) ?? {};
+    return (response && parseJsonObject(await this.#readBody(response, JSON_BYTES_MAX))) ?? {};
   }
 
   /** Resolves with a successful response, or with null for 404. */
@@ -177,13 +180,19 @@ export class Repository {
     );
     const { statusCode = 0 } = response;
     if (statusCode < 300) return response;
-    const [{ message } = {}] = [parseJsonObject(await text(response))?.["errors"] ?? []].flat().map(Object);
+    const body = await this.#readBody(response, ERROR_BYTES_MAX);
     if (statusCode === 404) return null;
-    throw this.#failed(
-      statusCode === 401 || statusCode === 403
-        ? "it has refused the login"
-        : `HTTP ${statusCode} ${message ?? ""}`.trim(),
-    );
+    if (statusCode === 401 || statusCode === 403) throw this.#failed("it has refused the login");
+    const [{ message } = {}] = [parseJsonObject(body)?.["errors"] ?? []].flat().map(Object);
+    throw this.#failed(printable(`HTTP ${statusCode} ${message ?? ""}`.trim().slice(0, MESSAGE_LENGTH_MAX)));
+  }
+
+  async #readBody(response: IncomingMessage, bytesMax: number): Promise<Buffer> {
+    const body = await readAtMost(response, bytesMax).catch((cause: unknown) => {
+      throw this.#failed(messageOf(cause));
+    });
+    if (body !== null) return body;
+    throw this.#failed(`its response (HTTP ${response.statusCode}) exceeds the limit of ${bytesMax} bytes`);
   }
 
   #failed(why: string): TrivetError {
@@ -204,15 +213,4 @@ export function readSitesLogin(): string | null {
 /** Returns the tag of a release or an artifact. Two desks may make the same number at once, and neither must replace the other's. */
 export function tagOf({ number, sha256 }: { readonly number: number; readonly sha256: string }): string {
   return `${number}-${sha256.slice(0, 12)}`;
-}
-
-async function readAtMost(response: IncomingMessage, bytesMax: number): Promise<Buffer> {
-  const chunks: Buffer[] = [];
-  let bytes = 0;
-  for await (const chunk of response) {
-    chunks.push(chunk);
-    bytes += chunk.length;
-    if (bytes > bytesMax) throw new TrivetError("command-failed", "The registry's response is too large.");
-  }
-  return Buffer.concat(chunks);
 }
