@@ -1,6 +1,7 @@
-import { FAILSAFE_SCHEMA, loadAll, YAMLException } from "js-yaml";
+import { FAILSAFE_SCHEMA, YAMLException } from "js-yaml";
 import { isOverlapping } from "./address-range.ts";
 import { ConfigError, type ConfigProblem, didYouMean } from "./config-error.ts";
+import { parseYaml } from "./parse-yaml.ts";
 import { isLoopbackHost } from "./setting-kind.ts";
 import { type Machine, SETTINGS, type Setting, type Settings, variableOf } from "./settings.ts";
 
@@ -176,8 +177,7 @@ function readSettingsFile(
 
   let documents: readonly unknown[];
   try {
-    // Forbid aliases. The file does not need them, and nested aliases can expand exponentially.
-    documents = loadAll(text, { maxAliases: 0, schema: FAILSAFE_SCHEMA });
+    documents = parseYaml(text, { maxAliases: 0, schema: FAILSAFE_SCHEMA }).documents;
   } catch (error) {
     return fail(describeError(error), "the config file must be valid YAML 1.2, without aliases");
   }

@@ -2,7 +2,6 @@ import { execFile } from "node:child_process";
 import { existsSync, readdirSync, statSync } from "node:fs";
 import { basename, join, resolve } from "node:path";
 import { isDeepStrictEqual, promisify } from "node:util";
-import { boolYaml11Tag, CORE_SCHEMA, intYaml11Tag, loadAll, mergeTag } from "js-yaml";
 import {
   type FlagSpec,
   type ParsedArguments,
@@ -11,18 +10,20 @@ import {
   UsageError,
 } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { findUnknownFields, parse } from "../../core/config/schema.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { eventsOf } from "../../services/apps/format/hooks.ts";
-import { MANIFEST, SITE_VALUES, type SiteValues } from "../../services/apps/format/release.ts";
+import type { SiteValues } from "../../services/apps/format/release.ts";
 import { isArchiveName } from "../../services/kubernetes/archives.ts";
 import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import { KUBECTL_SCHEMA } from "./kubectl-schema.ts";
+import { parseManifests } from "./manifests.ts";
+import { parseYamlFile } from "./parse-yaml-file.ts";
+import { parseSiteValues } from "./site-values.ts";
 
-/** Parses YAML as kubectl does. Integers and booleans follow YAML 1.1, so a file mode such as 0644 is octal. Dates remain strings. */
-const SCHEMA = CORE_SCHEMA.withTags(mergeTag, intYaml11Tag, boolYaml11Tag);
 const MANIFEST_FILE = /\.(?:ya?ml|json)$/;
 const SITE_VALUES_FILE = "site-values.yaml";
-const OUTPUT_BYTES_MAX = 64 * 1024 * 1024;
+/** A chart cannot be split like a file, so this leaves room for the YAML of the largest release. */
+const OUTPUT_MIB_MAX = 32;
 const HELM_FLAGS = ["values", "set"];
 
 export const SOURCE_FLAGS: readonly FlagSpec[] = [
@@ -68,14 +69,15 @@ export async function readSource(args: ParsedArguments): Promise<Source> {
     name,
     description: basename(resolve(first)),
     archives,
-    siteValues: valuesPath ? readSiteValues(valuesPath) : {},
+    siteValues: valuesPath ? parseSiteValues(valuesPath, readTextFile(valuesPath)) : {},
   };
   const isChart = has("Chart.yaml") || first.endsWith("gz");
   const isKustomization = ["kustomization.yaml", "kustomization.yml", "Kustomization"].some(has);
   if ((isChart || isKustomization) && paths.length > 1)
     throw new UsageError(`${first} is a whole app, so it cannot be combined with ${paths[1]}`);
   if (isChart) {
-    const chart = Object(parseYaml(first, await runTool("helm", "show", "chart", resolve(first)))[0]);
+    const shown = await runTool("helm", "show", "chart", resolve(first));
+    const chart = Object(parseYamlFile(first, shown, { schema: KUBECTL_SCHEMA })[0]);
     const render: Source["render"] = (app, namespace) => renderChart(resolve(first), app, namespace, args);
     return { ...common, name: chart.name, description: `${chart.name} ${chart.version}`, render };
   }
@@ -83,12 +85,12 @@ export async function readSource(args: ParsedArguments): Promise<Source> {
   if (isKustomization)
     return {
       ...common,
-      render: async () => toObjects(first, await runTool("kubectl", "kustomize", resolve(first))),
+      render: async () => parseManifests(first, await runTool("kubectl", "kustomize", resolve(first))),
     };
   const files = paths
     .flatMap(listManifestFiles)
     .filter((path) => resolve(path) !== resolve(valuesPath ?? ""));
-  return { ...common, render: async () => files.flatMap((path) => toObjects(path, readTextFile(path))) };
+  return { ...common, render: async () => files.flatMap((path) => parseManifests(path, readTextFile(path))) };
 }
 
 /** Renders the chart twice. If it made up a password each time, every release would change that, and lock the app out of its own data. */
@@ -104,8 +106,8 @@ async function renderChart(path: string, app: string, namespace: string, args: P
     ...values,
   ];
   const [objects, again] = [
-    toObjects(path, await runTool("helm", ...words)),
-    toObjects(path, await runTool("helm", ...words)),
+    parseManifests(path, await runTool("helm", ...words)),
+    parseManifests(path, await runTool("helm", ...words)),
   ];
   const differing = objects.find((object, nth) => !isDeepStrictEqual(object, again[nth]));
   if (differing === undefined) return [...objects, ...(await findUpgradeHooks(path, words, objects))];
@@ -126,7 +128,7 @@ async function findUpgradeHooks(path: string, words: readonly string[], known: r
     ]);
     return "";
   });
-  return toObjects(path, text).filter(
+  return parseManifests(path, text).filter(
     (hook) =>
       eventsOf(hook).some((event) => event.endsWith("-upgrade")) &&
       !known.some(({ kind, metadata }) => kind === hook.kind && metadata.name === hook.metadata.name),
@@ -142,52 +144,16 @@ function listManifestFiles(path: string): readonly string[] {
   throw new UsageError(`${path} is neither YAML nor an image archive (.tar, .tar.gz or .tgz)`);
 }
 
-/** Also unpacks lists, such as a `List` or a `ConfigMapList`. The items of a typed list may lack their own kind. */
-function toObjects(path: string, text: string): readonly Manifest[] {
-  const unpack = (found: unknown): readonly unknown[] => {
-    const { apiVersion, kind, items } = Object(found);
-    if (!/List$/.test(kind) || !Array.isArray(items)) return [found];
-    return items.flatMap((item) => unpack({ apiVersion, kind: kind.replace(/List$/, ""), ...item }));
-  };
-  return parseYaml(path, text)
-    .flatMap(unpack)
-    .map((found, nth) => {
-      parse(
-        MANIFEST,
-        found,
-        (faults) => new UsageError(`Object ${nth + 1} of ${path} is invalid: ${faults}`),
-      );
-      return found as Manifest;
-    });
-}
-
-function readSiteValues(path: string): SiteValues {
-  const [found = {}] = parseYaml(path, readTextFile(path));
-  const refuse = (faults: string) => new UsageError(`${path} is invalid: ${faults}`);
-  const values = parse(SITE_VALUES, found, refuse);
-  const unknown = findUnknownFields(SITE_VALUES, found);
-  if (unknown.length > 0) throw refuse(unknown.join("; "));
-  if (values.rules?.some((rule) => "node" in rule.for || "arch" in rule.for))
-    throw refuse("a value applies to a whole site, so a rule cannot be for a `node` or an `arch`");
-  return values;
-}
-
-function parseYaml(path: string, text: string): readonly unknown[] {
-  try {
-    return loadAll(text, { schema: SCHEMA }).filter((each) => each !== null && each !== undefined);
-  } catch (error) {
-    throw new UsageError(`${path} is invalid: ${messageOf(error)}`);
-  }
-}
-
 /** Resolves with the program's output. Rejects with a `UsageError` that has its own message, or says that it is missing. */
 export async function runTool(program: string, ...words: readonly string[]): Promise<string> {
   try {
-    return (await promisify(execFile)(program, words, { maxBuffer: OUTPUT_BYTES_MAX })).stdout;
+    return (await promisify(execFile)(program, words, { maxBuffer: OUTPUT_MIB_MAX * 2 ** 20 })).stdout;
   } catch (error) {
     const { code, stderr } = Object(error);
     if (code === "ENOENT")
       throw new UsageError(`This needs the program ${program}. Install it, and put it on your PATH`);
+    if (code === "ERR_CHILD_PROCESS_STDIO_MAXBUFFER")
+      throw new UsageError(`The output of ${program} exceeds the limit of ${OUTPUT_MIB_MAX} MiB`);
     const [, quoted] = /level=fatal msg="(.*)"/.exec(stderr) ?? [];
     throw new UsageError(
       `${program} has failed: ${quoted?.replaceAll('\\"', '"') ?? (`${stderr}`.trim() || messageOf(error))}`,

@@ -4,7 +4,7 @@ import { connect } from "node:http2";
 import { createConnection, createServer, type Server } from "node:net";
 import { basename, dirname, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import { load } from "js-yaml";
+import { parseYaml } from "../../core/config/parse-yaml.ts";
 import { message, nested, repeated, text } from "../../platform/encoding/protobuf.ts";
 import { listenOnPath } from "../../platform/listen.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -144,7 +144,7 @@ interface CdiDevice {
 
 /** Returns each device in a CDI file once. NVIDIA's file lists each GPU twice (by index and by UUID), and also has an `all` entry. */
 function readCdi(path: string): readonly CdiDevice[] {
-  const { kind, devices } = load(readFileSync(path, "utf8")) as CdiFile;
+  const { kind, devices } = parseYaml(readFileSync(path, "utf8"), {}).documents[0] as CdiFile;
   const single = devices.filter(({ name }) => name !== "all");
   const distinct = new Map(single.map((device) => [JSON.stringify(device.containerEdits), device]));
   return [...distinct.values()].map(({ name, containerEdits }) => ({

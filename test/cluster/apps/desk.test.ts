@@ -53,6 +53,8 @@ t.test("apps at the desk", async (t) => {
       "role.yaml":
         "{ apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: { name: till } }",
       "writer.yaml": MAP.replace("name: till", "name: till, annotations: { a: trivet-access-writer }"),
+      "secret.yaml": "{ apiVersion: v1, kind: Secret, metadata: { name: db }, stringData: { pin: 0123 } }",
+      "cycle.yaml": "&all [*all]",
       "random/Chart.yaml": "{ apiVersion: v2, name: till, version: 1.0.0 }",
       "random/templates/a.yaml":
         "apiVersion: v1\nkind: Secret\nmetadata:\n  name: db\nstringData:\n  a: x{{ randAlpha 20 }}",
@@ -69,6 +71,8 @@ t.test("apps at the desk", async (t) => {
       "outside.yaml": /ConfigMap menu\/till is outside the namespace till/,
       "role.yaml": /ClusterRole till is outside/,
       "writer.yaml": /needs a key from trivet app key --role writer/,
+      "secret.yaml": /`stringData.pin` must be a string/,
+      "cycle.yaml": /cycle\.yaml is invalid: an alias is inside of its own anchor/,
       "map.yaml --name menu": /only for the app till/,
       "map.yaml --pilots 0999": /has no site "0999"/,
       random: /renders the Secret db differently each time/,
@@ -107,6 +111,7 @@ t.test("apps at the desk", async (t) => {
       "till/kustomization.yaml":
         "{ resources: [pod.yaml], secretGenerator: [{ name: db, literals: [password=hunter2] }] }",
       "till/pod.yaml": pod("shop.example/till:1"),
+      "till/site-values.yaml": "values: { terminal: 00421, country: NO, version: 1.10, tills: 3 }",
       "list.yaml": "{ apiVersion: v1, kind: ConfigMapList, items: [{ metadata: { name: a } }] }",
     });
     t.match(await team.run("app deploy list.yaml --dry-run"), "added ConfigMap a");
@@ -130,6 +135,7 @@ t.test("apps at the desk", async (t) => {
         ),
     );
     t.match(texts.join(), '"kind":"Secret"');
+    t.match(texts.join(), '{"terminal":"00421","country":"NO","version":"1.10","tills":3}');
     t.notMatch(texts.join(), /hunter2|aHVudGVyMg/);
     t.match(await team.run("app deploy till till.tar"), "Nothing has changed");
     t.match(

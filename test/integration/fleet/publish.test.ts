@@ -66,6 +66,8 @@ t.test("trivet fleet publish", async (t) => {
     t.strictSame(await readFile(join(cwd, "fleet.yaml")), latin1);
     const sealed = await runTrivet(["fleet", "seal", "0421"], { cwd, input: latin1 });
     t.match(sealed, { code: 2, stderr: /not valid UTF-8/ });
+    const long = await runTrivet(["fleet", "seal", "0421"], { cwd, input: "x".repeat(2 ** 20 + 1) });
+    t.match(long, { code: 2, stderr: /exceeds the limit of 1 MiB/ });
 
     const base = `{ id: "00421", rate: -1.5, tiny: 1e-7, on: true, day: 2026-01-02, land: no, name: Café }`;
     t.equal(
@@ -98,6 +100,8 @@ t.test("trivet fleet publish", async (t) => {
     }
     t.equal(await publish("---\n# mine\nfleet: shop\n"), "");
     t.match(await written(), "# mine");
+    t.equal(await publish("\uFEFFversion: 1\r\nfleet: shop # from Notepad\r\n---\r\n"), "");
+    t.match(await written(), /^version: \d{10}\r\nfleet: shop # from Notepad\r\n/);
   });
 
   await t.test("continues from the version in the file, which may be ahead of the clock", async (t) => {

@@ -1,16 +1,8 @@
 import { isDeepStrictEqual } from "node:util";
-import {
-  CORE_SCHEMA,
-  dump,
-  EVENT_ID,
-  getScalarValue,
-  load,
-  mergeTag,
-  parseEvents,
-  SCALAR_STYLE,
-} from "js-yaml";
+import { CORE_SCHEMA, dump, EVENT_ID, getScalarValue, mergeTag, SCALAR_STYLE } from "js-yaml";
 import { UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
+import { parseYaml } from "../../../core/config/parse-yaml.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
@@ -47,7 +39,8 @@ export async function recordVersion(path: string, text: string, version: number)
 
 /** Sets top-level fields in YAML text. Edits only their lines, to keep the comments. If that fails, reformats the whole text. */
 function withFields(text: string, fields: object): string {
-  let edited = text.replace(/\n?$/, "\n");
+  const lineEnd = text.includes("\r\n") ? "\r\n" : "\n";
+  let edited = text.replaceAll("\r\n", "\n").replace(/\n?$/, "\n");
   for (const [name, value] of Object.entries(fields)) {
     const block = new RegExp(`^${RegExp.escape(name)}:.*\\n(?:[ -].*\\n)*`, "m");
     const lines = dump({ [name]: value });
@@ -58,8 +51,8 @@ function withFields(text: string, fields: object): string {
         ? edited.replace(/^fleet:/m, `${lines}$&`)
         : edited + lines;
   }
-  const content = { ...(parseYaml(text) as object), ...fields };
-  if (isYamlOf(content, edited)) return edited;
+  const content = { ...(parseExactly(text) as object), ...fields };
+  if (isYamlOf(content, edited)) return edited.replaceAll("\n", lineEnd);
   return parseJsonObject(text) ? toText(content) : formatYaml(content);
 }
 
@@ -67,7 +60,7 @@ function withFields(text: string, fields: object): string {
 export function parseDocument(path: string, text: string): FleetDocument {
   let found: unknown;
   try {
-    found = parseYaml(text);
+    found = parseExactly(text);
   } catch (error) {
     throw new UsageError(`${path} is invalid. Nothing was published.\n${messageOf(error)}`);
   }
@@ -87,24 +80,27 @@ const FAULTS_SHOWN = 20;
  * Parses an operator's YAML. An unquoted number, boolean or null must be spelled exactly as in JSON, because YAML would silently change
  * values such as 00421, 1.10 or +4912345. Throws an `Error` that lists the lines to correct.
  */
-function parseYaml(text: string): unknown {
-  const value = load(text, { schema: SCHEMA });
+function parseExactly(text: string): unknown {
+  const { documents, events, source } = parseYaml(text, { schema: SCHEMA });
+  if (documents.length !== 1) throw new Error("it must have exactly one YAML document");
   const faults: string[] = [];
   // An empty scalar has no position, so the position of its key is used.
   let at = 0;
-  for (const event of parseEvents(text, {})) {
-    if (event.type !== EVENT_ID.SCALAR) continue;
+  for (const [nth, event] of events.entries()) {
+    const isDocument = events[nth - 1]?.type === EVENT_ID.DOCUMENT;
+    if (event.type !== EVENT_ID.SCALAR || isDocument) continue;
     at = Math.max(at, event.valueStart);
-    const tag = text.slice(event.tagStart, event.tagEnd);
+    const tag = source.slice(event.tagStart, event.tagEnd);
     if (tag === "" ? event.style !== SCALAR_STYLE.PLAIN : tag === "!!str") continue;
     const fault =
       tag === ""
-        ? findScalarProblem(getScalarValue(text, event))
+        ? findScalarProblem(getScalarValue(source, event))
         : `the YAML tag ${tag} is not allowed. Remove it, or quote the value`;
-    if (fault !== null) faults.push(`line ${text.slice(0, at).split("\n").length}: ${fault}`);
+    if (fault !== null) faults.push(`line ${source.slice(0, at).split("\n").length}: ${fault}`);
+    if (faults.length === FAULTS_SHOWN) break;
   }
-  if (faults.length > 0) throw new Error(faults.slice(0, FAULTS_SHOWN).join("\n"));
-  return value;
+  if (faults.length > 0) throw new Error(faults.join("\n"));
+  return documents[0];
 }
 
 function findScalarProblem(source: string): string | null {
@@ -116,16 +112,16 @@ function findScalarProblem(source: string): string | null {
   return `${source} would be read as ${json}. Quote it, or write ${json}`;
 }
 
-/** True if `parseYaml` reads `text` as `value`. */
+/** True if `parseExactly` reads `text` as `value`. */
 function isYamlOf(value: unknown, text: string): boolean {
   try {
-    return isDeepStrictEqual(parseYaml(text), value);
+    return isDeepStrictEqual(parseExactly(text), value);
   } catch {
     return false;
   }
 }
 
-/** Formats `value` so that `parseYaml` reads it back. Falls back to JSON if js-yaml spells a number differently, such as 1.e-7. */
+/** Formats `value` so that `parseExactly` reads it back. Falls back to JSON if js-yaml spells a number differently, such as 1.e-7. */
 export function formatYaml(value: object): string {
   const text = dump(value);
   return isYamlOf(value, text) ? text : toText(value);

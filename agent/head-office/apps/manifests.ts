@@ -1,0 +1,42 @@
+import * as v from "valibot";
+import { UsageError } from "../../cli/command.ts";
+import { object, parse, record, text } from "../../core/config/schema.ts";
+import { isSecret } from "../../services/apps/format/placeholders.ts";
+import { MANIFEST } from "../../services/apps/format/release.ts";
+import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import { KUBECTL_SCHEMA } from "./kubectl-schema.ts";
+import { parseYamlFile } from "./parse-yaml-file.ts";
+
+/**
+ * A site encodes a Secret's values anew, so Kubernetes never sees a bad one, and cannot refuse it. A value in `data` may be null, because
+ * that is how a chart's `b64enc` renders an empty text.
+ */
+const SECRET = object({
+  data: v.nullish(record(v.string(), v.nullable(text("base64. Put plain text into `stringData`", isBase64)))),
+  stringData: v.nullish(record(v.string(), v.string("must be a string. Quote it"))),
+});
+
+/** Reads the objects in YAML or JSON as kubectl does. `path` is for messages. Throws a `UsageError`. */
+export function parseManifests(path: string, yaml: string): readonly Manifest[] {
+  // With `json`, the last of two equal keys wins. Public charts repeat labels.
+  return parseYamlFile(path, yaml, { schema: KUBECTL_SCHEMA, json: true })
+    .flatMap(unpack)
+    .map((found, nth) => {
+      const refuse = (faults: string) => new UsageError(`Object ${nth + 1} of ${path} is invalid: ${faults}`);
+      if (isSecret(parse(MANIFEST, found, refuse))) parse(SECRET, found, refuse);
+      return found as Manifest;
+    });
+}
+
+/** Unpacks a list, such as a `List` or a `ConfigMapList`. The items of a typed list may lack their own kind. */
+function unpack(found: unknown): readonly unknown[] {
+  const { apiVersion, kind, items } = Object(found);
+  if (!/List$/.test(kind) || !Array.isArray(items)) return [found];
+  return items.flatMap((item) => unpack({ apiVersion, kind: kind.replace(/List$/, ""), ...item }));
+}
+
+/** Kubernetes needs the padding, and skips line breaks. */
+function isBase64(encoded: string): boolean {
+  const joined = encoded.replace(/[\r\n]/g, "");
+  return joined.length % 4 === 0 && /^[A-Za-z0-9+/]*={0,2}$/.test(joined);
+}
