@@ -65,8 +65,10 @@ const STUBS = {
   "node:http": 'module.exports = process.getBuiltinModule("node:http");',
   // With DEBUG set, `mqtt` would print its packets, including passwords.
   debug: "module.exports = () => () => {};",
-  // Optional native addons, of `pg`, `ws` and `systeminformation`.
-  "pg-native": NOT_INSTALLED,
+  // Every connection of ours has its own parsers, which keep values as text.
+  "pg-types": `exports.builtins = require("./node_modules/pg-types/lib/builtins.js");
+    exports.getTypeParser = () => String;`,
+  // Optional native addons, of `ws` and `systeminformation`.
   bufferutil: NOT_INSTALLED,
   "utf-8-validate": NOT_INSTALLED,
   "macos-smc": NOT_INSTALLED,
@@ -135,6 +137,9 @@ const PATCHES = [
   ),
 ];
 
+/** The other client of `pg` needs a native addon, which no box has. */
+const withoutNativePg = patch("pg", /node_modules.pg.lib.index\.js$/, [["require('./native')", "Client"]]);
+
 /**
  * esbuild makes one chunk for each combination of dynamic imports that share a file. It does not know that the agent is already loaded when
  * it imports a service, so it would cut the agent into a hundred chunks. This plugin makes each service depend on the agent.
@@ -177,7 +182,12 @@ const BUNDLE = {
   metafile: true,
   logLevel: "warning",
 };
-const { metafile } = await build({ ...BUNDLE, entryPoints: { trivet: LAUNCHER }, splitting: true });
+const { metafile } = await build({
+  ...BUNDLE,
+  plugins: [...BUNDLE.plugins, withoutNativePg],
+  entryPoints: { trivet: LAUNCHER },
+  splitting: true,
+});
 const programs = await build({ ...BUNDLE, entryPoints: PROGRAMS });
 
 const pages = [
