@@ -11,6 +11,7 @@ import {
   type Transaction,
   VALUE_TYPES,
 } from "./database.ts";
+import { describePostgresError, requireTls } from "./postgres-tls.ts";
 
 const CONNECT_TIMEOUT_MS = 10_000;
 /** The longest statements change all rows of one site's table. */
@@ -111,7 +112,7 @@ class GuardedClient extends pg.Client {
 export function openPostgres(url: URL): Database {
   const pool = new pg.Pool({
     Client: GuardedClient,
-    connectionString: url.href,
+    connectionString: requireTls(url),
     fallback_application_name: "trivet collector",
     max: CONNECTIONS_MAX,
     connectionTimeoutMillis: CONNECT_TIMEOUT_MS,
@@ -207,7 +208,5 @@ function rethrow(cause: unknown): never {
     : REFUSED_VALUE.test(state)
       ? "value-refused"
       : "sql-error";
-  // If a host has several addresses, Node reports one error for each.
-  const reason = messageOf(cause instanceof AggregateError ? cause.errors[0] : cause);
-  throw new TrivetError(code, `PostgreSQL: ${reason}`, { cause });
+  throw new TrivetError(code, `PostgreSQL: ${describePostgresError(cause)}`, { cause });
 }
