@@ -254,7 +254,11 @@ const FOLDERS = {
     folders: ["*"],
     packages: ["node:*", "js-yaml", "lru-cache", "modern-tar", "modern-tar/fs"],
   },
-  cli: { layers: [".", "sql", "verify", "commands", "dev", "doctor"], folders: ["*"], packages: ["*"] },
+  cli: {
+    layers: [".", "tables", "sql", "verify", "commands", "dev", "doctor"],
+    folders: ["*"],
+    packages: ["*"],
+  },
   "head-office": {
     layers: [
       "gate",
@@ -265,9 +269,9 @@ const FOLDERS = {
       "fleet",
       "backups",
       "apps",
+      "database",
       "tables",
       "rekey.ts",
-      "database",
       "collector",
       "remote",
       "card",

@@ -4,6 +4,7 @@ import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, JSON_FLAG, printResult } from "../command.ts";
 import { importRows } from "../sql/import-rows.ts";
 import { SqlClient } from "../sql/sql-client.ts";
+import { CSV_FLAGS, parseCsvFormat } from "../tables/csv-flags.ts";
 
 const IMPORT_TIMEOUT_MS = 60_000;
 
@@ -11,15 +12,15 @@ export const importCommand: Command = {
   name: "import",
   summary: "load a CSV file into a table",
   operands: "FILE TABLE",
-  flags: [JSON_FLAG, API_FLAG],
+  flags: [JSON_FLAG, API_FLAG, ...CSV_FLAGS],
   examples: {
-    "trivet import sales.csv sale":
-      "reads the column names from the first line; creates the table with TEXT columns if needed",
+    "trivet import sales.csv sale": "checks the whole file first; creates the table if needed",
   },
   async run(args) {
     const [path = "", table = ""] = args.operands;
+    const format = parseCsvFormat(args);
     const client = new SqlClient(await resolveClusterApis(args), IMPORT_TIMEOUT_MS);
-    const rows = await importRows(path, table, client);
+    const rows = await importRows({ path, table, format }, client);
     printResult(args, { table, rows }, `${table}: ${count(rows, "row")} imported`);
   },
 };

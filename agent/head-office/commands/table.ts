@@ -1,4 +1,5 @@
 import type { CommandGroup } from "../../cli/command.ts";
+import { CSV_FLAGS } from "../../cli/tables/csv-flags.ts";
 import { bump, rollBack } from "../apps/deploy.ts";
 import { KEY_FLAGS } from "../apps/keys.ts";
 import { history, list, status, WATCH_FLAG } from "../apps/show.ts";
@@ -31,6 +32,7 @@ export const tableCommand: CommandGroup = {
           placeholder: "FILE",
           doc: "CREATE TABLE statements with the columns' types and the primary key (default: as before, or inferred, with the first column as the key)",
         },
+        ...CSV_FLAGS,
         FOR_FLAG,
         {
           name: "force",

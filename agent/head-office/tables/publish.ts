@@ -1,13 +1,24 @@
 import { isDeepStrictEqual } from "node:util";
-import { type FlagSpec, type ParsedArguments, printNote, UsageError } from "../../cli/command.ts";
+import {
+  type FlagSpec,
+  type ParsedArguments,
+  printNote,
+  refuseFlags,
+  UsageError,
+} from "../../cli/command.ts";
+import { CSV_FLAGS, parseCsvFormat } from "../../cli/tables/csv-flags.ts";
+import { readCsv } from "../../cli/tables/read-csv.ts";
+import { RowSpool } from "../../cli/tables/row-spool.ts";
+import { placeOf, type Source } from "../../cli/tables/source.ts";
 import { parse } from "../../core/config/schema.ts";
+import { loadSqliteWasm } from "../../core/store/engine/sqlite-wasm.ts";
 import { count } from "../../platform/text/count.ts";
 import {
   describeBlob,
   type List,
   type Release,
   type ReleaseTable,
-  type TableSchema,
+  ROWS_BYTES_MAX,
 } from "../../services/apps/format/release.ts";
 import { packRows } from "../../services/apps/format/rows-blob.ts";
 import { ruleMatches } from "../../services/fleet/document/desired-state.ts";
@@ -20,8 +31,9 @@ import { compareLists, findList, findTable, haveSameColumns, readLines } from ".
 import { parseShares } from "../fleet/publish.ts";
 import type { Upload } from "../fleet/registry.ts";
 import { claimTables, ownerOf } from "./owners.ts";
-import { readCsv, readPostgres, type Source } from "./read-source.ts";
-import { describeSchema, inferSchema, placeOf, readSchemas, toLines } from "./table-schema.ts";
+import { readPostgres } from "./read-postgres.ts";
+import { toList } from "./table-lines.ts";
+import { describeSchema, inferLayout, type Layout, readSchemas } from "./table-schema.ts";
 
 /** The commands that make a release of tables. It is the current release, with some of its lists replaced or removed. */
 
@@ -44,16 +56,20 @@ interface Edit {
 
 /** Publishes the tables that the operands name, each followed by its source. Resolves with the exit code. */
 export async function publish(args: ParsedArguments): Promise<number> {
-  const [conditions, from, schemaPath] = [readConditions(args), args.text("from"), args.text("schema")];
-  const [tables = [], inputs = []] = [0, 1].map((side) => args.operands.filter((_, nth) => nth % 2 === side));
+  const conditions = readConditions(args);
+  const schemaPath = args.text("schema");
+  const tables = args.operands.filter((_, nth) => nth % 2 === 0);
+  const inputs = args.operands.filter((_, nth) => nth % 2 === 1);
   if (tables.length > inputs.length)
-    throw new UsageError(`Name a ${from ? "query" : "CSV file"} after the table ${tables.at(-1)}`);
-  const schemas = schemaPath === undefined ? null : await readSchemas(schemaPath);
+    throw new UsageError(
+      `Name a ${args.has("from") ? "query" : "CSV file"} after the table ${tables.at(-1)}`,
+    );
+  const schemas = schemaPath === undefined ? null : readSchemas(schemaPath, await loadSqliteWasm());
   const undeclared = tables.find((table) => schemas?.has(table.toLowerCase()) === false);
   if (undeclared !== undefined) throw new UsageError(`${schemaPath} has no CREATE TABLE ${undeclared}`);
-  const sources =
-    from === undefined ? await Promise.all(inputs.map(readCsv)) : await readPostgres(from, inputs);
-  return ship(args, readShares(args), async (session) => {
+  using spools = new DisposableStack();
+  const sources = await readSources(args, inputs, () => spools.use(new RowSpool(ROWS_BYTES_MAX)));
+  return await ship(args, readShares(args), async (session) => {
     const { app, entries } = await claimTables(session, tables, args);
     const propose = async (current: Release | null): Promise<Proposal> => {
       assertReadable(app, current, args);
@@ -93,6 +109,30 @@ export async function publish(args: ParsedArguments): Promise<number> {
   });
 }
 
+async function readSources(
+  args: ParsedArguments,
+  inputs: readonly string[],
+  openSpool: () => RowSpool,
+): Promise<readonly Source[]> {
+  const from = args.text("from");
+  if (from !== undefined) {
+    refuseFlags(
+      args,
+      CSV_FLAGS.map(({ name }) => name),
+      "a query",
+    );
+    return readPostgres(from, inputs, openSpool);
+  }
+  const format = parseCsvFormat(args);
+  const sources: Source[] = [];
+  for (const path of inputs) {
+    const source = await readCsv({ path, format }, openSpool());
+    printNote(source.notes);
+    sources.push(source);
+  }
+  return sources;
+}
+
 /** Removes a table from the sites, or with `--for` one of its lists. Resolves with the exit code. */
 export function removeTable(args: ParsedArguments): Promise<number> {
   const [table, conditions] = [args.operand, readConditions(args)];
@@ -123,7 +163,7 @@ interface Replacement {
   readonly conditions: List["for"];
   /** The list that these sites have now. */
   readonly before: List | undefined;
-  readonly declared: TableSchema | undefined;
+  readonly declared: Layout | undefined;
   readonly isForced: boolean;
 }
 
@@ -132,9 +172,8 @@ async function replaceList(
   { table, source, conditions, before, declared, isForced }: Replacement,
 ): Promise<Edit> {
   const title = titleOf(table, conditions);
-  const schema = declared ?? inferSchema(source, before);
-  const lines = toLines(table, source, schema, declared !== undefined);
   const oldLines = before && (await readLines(app, before));
+  const { schema, lines } = toList(table, source, declared ?? inferLayout(source, before, oldLines ?? []));
   // A registry does not replace a blob that it has damaged, so the same rows need another hash.
   const blob = packRows({ ...schema, ...(before && !oldLines && { replaces: before.full.sha256 }) }, lines);
   const full = { ...describeBlob(blob), source: blob };

@@ -3,6 +3,9 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import type { Test } from "tap";
+import { COLUMNS, drawRows, selectExactly } from "../../harness/drawn-rows.ts";
+import { SEED } from "../../harness/parameter.ts";
+import { seededRng } from "../../harness/rng.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 import type { TestCluster } from "../../harness/test-cluster.ts";
 
@@ -82,16 +85,33 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
       stderr: /exceeds the limit of.*--mode csv/,
     });
     const csv = join(cluster.directory, "wide.csv");
-    await writeFile(csv, (await runTrivet(["sql", "--mode", "csv", select, ...api])).stdout);
+    await writeFile(csv, (await runTrivet(["sql", "--mode", "raw-csv", select, ...api])).stdout);
     await agent.execute(["CREATE TABLE again (i INTEGER, texts TEXT)"]);
     t.match(await runTrivet(["import", csv, "again", ...api]), { code: 0, stdout: /again: 122 rows/ });
     t.strictSame(await agent.rows("SELECT count(*) FROM (SELECT * FROM wide EXCEPT SELECT * FROM again)"), [
       [0],
     ]);
     await writeFile(csv, "i,texts\n1,a\n2\n");
-    t.match(await runTrivet(["import", csv, "again", ...api]), { code: 1, stderr: /0 rows.*on line 3/ });
+    t.match(await runTrivet(["import", csv, "again", ...api]), { code: 1, stderr: /line 3 has 1 field/ });
     t.match(await agent.execute(["DROP TABLE wide", "DROP TABLE again"]), { status: 200 });
   });
+
+  await t.test(
+    "a table whose values fit their types is equal after a raw export and an import",
+    async (t) => {
+      const rng = seededRng(SEED);
+      await agent.execute([`CREATE TABLE drawn (${COLUMNS})`, `CREATE TABLE copy (${COLUMNS})`]);
+      await agent.execute([`INSERT INTO drawn VALUES ${drawRows(rng, 2_000)}`]);
+      const csv = join(cluster.directory, "drawn.csv");
+      await writeFile(
+        csv,
+        (await runTrivet(["sql", "--mode", "raw-csv", "SELECT * FROM drawn", ...api])).stdout,
+      );
+      t.match(await runTrivet(["import", csv, "copy", ...api]), { code: 0, stdout: /copy: 2000 rows/ });
+      t.strictSame(await agent.rows(`${selectExactly("drawn")} EXCEPT ${selectExactly("copy")}`), []);
+      await agent.execute(["DROP TABLE drawn", "DROP TABLE copy"]);
+    },
+  );
 
   await t.test("an agent's responses are available as JSON", async (t) => {
     const json = async (...args: readonly string[]): Promise<unknown> =>

@@ -56,10 +56,10 @@ t.test("tables at the desk", async (t) => {
     });
     await writeFile(office.path("latin.csv"), Buffer.from("sku\ncafé\n", "latin1"));
     for (const [line, stderr] of Object.entries({
-      "product twice.csv": /row 3: the key 1 is also in row 1/,
-      "product keyless.csv": /row 2: the key sku is missing/,
+      "product twice.csv": /line 4: the key 1 is also in line 2/,
+      "product keyless.csv": /line 3: sku is missing/,
       "product typo.csv":
-        /row 1: cents is "2,50", which is not an INTEGER\n.*row 2: kg is "heavy", which is not a REAL/,
+        /line 2: cents is "2,50", which is not an INTEGER\n.*line 3: kg is "heavy", which is not a REAL/,
       "product short.csv": /would lose 2 of its 3 rows. If you want that, pass --force/,
       "product renumbered.csv": /would lose 3 of its 3 rows/,
       "product narrow.csv": /would lose its column kg/,
@@ -69,9 +69,9 @@ t.test("tables at the desk", async (t) => {
       "product empty.csv": /it is empty/,
       "product latin.csv": /not UTF-8/,
       "product absent.csv": /Cannot read absent.csv/,
-      "price slip.csv": /row 3: cents is "2.5O", which is not an INTEGER/,
+      "price slip.csv": /line 4: cents is "2.5O", which is not an INTEGER/,
       "price reserved.csv": /other than removed_at/,
-      "price priceless.csv --schema schema.sql": /row 1: the value of cents is missing/,
+      "price priceless.csv --schema schema.sql": /line 2: cents is missing/,
       "loose priceless.csv --schema schema.sql": /`key` must not be empty/,
       "price short.csv --for region=north": /Publish one without --for first/,
       "product short.csv price": /Name a CSV file after the table price/,
@@ -88,7 +88,7 @@ t.test("tables at the desk", async (t) => {
     await office.write({
       "short-ean.csv": "sku,ean\ntea,4.00638E+12\n",
       "later.csv": "sku;ean;name;cents;kg\n1;4,00638E+12;a;1;1\n",
-      "comma.csv": "sku;price\ntea;2,5\njam;3\npie;1.004,20\n",
+      "comma.csv": "sku;price\ntea;1.299\njam;3\n",
       "long.csv": "sku,kg\ntea,0.30000000000000004\njam,2.500000000000000000\npie,9007199254740993.5\n",
       "text.sql": `CREATE TABLE a (sku PRIMARY KEY, ean TEXT); CREATE TABLE b (sku PRIMARY KEY, price TEXT);
         CREATE TABLE c (sku PRIMARY KEY, kg TEXT); CREATE TABLE d (sku PRIMARY KEY, ean NUMERIC(13, 0))`,
@@ -98,8 +98,8 @@ t.test("tables at the desk", async (t) => {
       "a short-ean.csv":
         /ean is "4.00638E\+12", which a spreadsheet has shortened\n.*export it again.*--schema/s,
       "product later.csv": /ean is "4,00638E\+12", which a spreadsheet has shortened/,
-      "b comma.csv": /row 1: price is "2,5", which is not a REAL\n.*row 3.*decimal point.*--schema/s,
-      "c long.csv": /csv:\n.*row 3: kg is "9007199254740993.5", which has more digits than a REAL keeps/,
+      "b comma.csv": /line 2: price is "1.299", which is 1.299 with --decimal point, and 1299 with/,
+      "c long.csv": /csv:\n.*line 4: kg is "9007199254740993.5", which has more digits than a REAL keeps/,
     }))
       t.match(await office.try(`table publish ${line} --dry-run`), { code: 2, stderr }, line);
     t.match(
@@ -108,6 +108,8 @@ t.test("tables at the desk", async (t) => {
       ),
       /ean TEXT.*price TEXT.*kg TEXT.*ean INTEGER/s,
     );
+    await office.run("table publish television comma.csv --decimal comma");
+    t.strictSame(await select("SELECT sum(price) FROM television"), [[1302]]);
   });
 
   await t.test("the rows may come from PostgreSQL, with a key of two columns", async (t) => {
@@ -129,6 +131,14 @@ t.test("tables at the desk", async (t) => {
     await erp.rows("DELETE FROM offer WHERE NOT active");
     t.equal((await publish("SELECT * FROM offer")).code, 0, "the schema is remembered");
     t.strictSame(await select("SELECT * FROM offer"), [["tea", "2027-01-04", 2.5, 1, null]]);
+
+    await erp.rows(`CREATE TABLE article (sku char(8) PRIMARY KEY, price money, starts timestamptz);
+      INSERT INTO article VALUES ('tea', 2.50, '2027-01-04 09:30:00+00')`);
+    await office.run(`table publish --from ${erp.url} article`, "SELECT * FROM article");
+    t.strictSame(
+      await select("SELECT count(*), datetime(starts), sum(price) FROM article WHERE sku = 'tea'"),
+      [[1, "2027-01-04 09:30:00", 2.5]],
+    );
 
     const publishCodes = (query: string) => office.try(`table publish --from ${erp.url} code`, query);
     t.match(await publishCodes("SELECT 1 AS id, 340123450000000017::numeric AS sscc"), {

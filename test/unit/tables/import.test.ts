@@ -1,0 +1,68 @@
+import { DatabaseSync } from "node:sqlite";
+import { t } from "tap";
+import type { SqlClient } from "../../../agent/cli/sql/sql-client.ts";
+import type { ErrorCode } from "../../../agent/platform/errors.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { clientOf, imported, importInto } from "./read-both-ways.ts";
+
+/** Three batches of rows. */
+const LONG = `id,v\n${Array.from({ length: 60_000 }, (_, id) => `${id},7\n`).join("")}`;
+
+t.test("a raw export keeps NULL, the empty string and BLOBs apart", async (t) => {
+  t.strictSame(
+    await imported('id,v,photo,twice\n1,,YWI=,2\n2,"","",4\n3," ",,6\n', {
+      columns: "id INTEGER PRIMARY KEY NOT NULL, v TEXT, photo BLOB, twice AS (2 * id)",
+    }),
+    [
+      { id: 1, v: null, photo: new Uint8Array([97, 98]), twice: 2 },
+      { id: 2, v: "", photo: new Uint8Array(), twice: 4 },
+      { id: 3, v: " ", photo: null, twice: 6 },
+    ],
+  );
+  await t.rejects(imported("photo\nnot base64\n", { columns: "photo BLOB" }), /line 2: .*not base64/);
+});
+
+t.test("separators within the values of a raw export are no separators", async (t) => {
+  t.strictSame(await imported("v\na;b\nc;d\n", { columns: "v TEXT" }), [{ v: "a;b" }, { v: "c;d" }]);
+  const v = `a;${"b".repeat(20_000)}`;
+  t.strictSame(await imported(`v,n\n${`${v},1\n`.repeat(5)}`), Array(5).fill({ v, n: 1 }));
+});
+
+t.test("a header alone creates the table", async (t) => {
+  t.strictSame(await imported("sku,name\n"), []);
+});
+
+t.test("a refusal of the last line changes nothing", async (t) => {
+  using database = new DatabaseSync(":memory:");
+  await t.rejects(importInto(clientOf(database), `${LONG}1,n/a\n`), /line 60002: v is "n\/a"/);
+  t.strictSame(database.prepare("SELECT name FROM sqlite_schema").all(), []);
+});
+
+t.test("an import refuses unknown columns, and rows that no request can hold", async (t) => {
+  await t.rejects(imported("v,w\n1,2\n", { columns: "v INT" }), /the table has no column w/);
+  const photo = Buffer.alloc(2 ** 20).toString("base64");
+  await t.rejects(
+    imported(`photo\n${photo}\n`, { columns: "photo BLOB" }),
+    /line 2: it exceeds 2 MiB as SQL/,
+  );
+});
+
+t.test("a failed batch is reported by what is known of its outcome", async (t) => {
+  const failSecondBatch = async (code: ErrorCode): Promise<number> => {
+    using database = new DatabaseSync(":memory:");
+    let batches = 0;
+    const run: SqlClient["run"] = async (request) => {
+      if (request.isTransaction && ++batches === 2) throw new TrivetError(code, "Why.");
+      return clientOf(database).run(request);
+    };
+    return await importInto({ run }, LONG);
+  };
+  await t.rejects(failSecondBatch("sql-error"), {
+    code: "sql-error",
+    message: "Import failed in lines 25002 to 50001, after inserting 25000 rows into item: Why.",
+  });
+  await t.rejects(failSecondBatch("outcome-unknown"), {
+    code: "outcome-unknown",
+    message: /^It is unknown whether lines 25002 to 50001 are in item\. All earlier lines are/,
+  });
+});
