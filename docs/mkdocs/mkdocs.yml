@@ -50,6 +50,7 @@ nav:
           - The first real board: first-board.md
       - Data:
           - SQL and HTTP: sql.md
+          - CSV files: csv.md
           - The stream: stream.md
           - MQTT for devices: devices.md
           - The etcd API: etcd.md
