@@ -1,3 +1,4 @@
+import type { Socket } from "node:net";
 import type { Client, CustomTypesConfig, FieldDef, Query, QueryArrayConfig } from "pg";
 import { UsageError } from "../../cli/command.ts";
 import type { RowSpool } from "../../cli/tables/row-spool.ts";
@@ -5,7 +6,7 @@ import type { Cell, Source, ValueType } from "../../cli/tables/source.ts";
 import { describePostgresError, requireTls } from "../database/postgres-tls.ts";
 
 const CONNECT_TIMEOUT_MS = 10_000;
-const QUERY_TIMEOUT_MS = 600_000;
+const SILENCE_MS_MAX = 600_000;
 
 /** The settings fix the text of values, whatever the server's or the user's are. */
 const BEGIN = `BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
@@ -54,12 +55,14 @@ export async function readPostgres(
     client = new pg.Client({
       connectionString: requireTls(url),
       connectionTimeoutMillis: CONNECT_TIMEOUT_MS,
-      query_timeout: QUERY_TIMEOUT_MS,
       types: { getTypeParser: () => String } as CustomTypesConfig,
     });
     // The running query reports the error.
     client.on("error", () => undefined);
     await client.connect();
+    // With its own `query_timeout`, `pg` would keep all rows of a query, and emit no error for it.
+    const socket = client.connection.stream as Socket;
+    socket.setTimeout(SILENCE_MS_MAX, () => socket.destroy(new Error("the server does not respond")));
     await client.query(BEGIN);
     const catalog = await fetchCatalog(client);
     const sources: Source[] = [];

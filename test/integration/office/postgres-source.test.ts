@@ -64,6 +64,12 @@ await t.test("what a site could not query alike is refused with a cast", async (
   await t.rejects(publish("SELECT 1 AS a; SELECT 2 AS b"), /exactly one query/);
 });
 
+await t.test("a query that fails is reported, also after its first rows", async (t) => {
+  await t.rejects(publish("SELECT * FROM absent"), /"absent" does not exist/);
+  await t.rejects(publish("SELECT 1 / (9 - generate_series(1, 9)) AS id"), /division by zero/);
+  await t.rejects(publish("SELECT pg_terminate_backend(pg_backend_pid())"), /terminating connection/);
+});
+
 await t.test("a result is refused as soon as it is too large", async (t) => {
   await t.rejects(publish("SELECT generate_series(1, 1e12::bigint)"), /the rows exceed 1 MiB/);
 });
