@@ -51,7 +51,7 @@ const FOLDERS = {
     packages: ["node:zlib"],
   },
   "core/datastore": {
-    layers: [".", "services", "client"],
+    layers: [".", "services", "client", "connection"],
     folders: ["core/replica", "core/raft", "core/store", "core/bus", "platform"],
     packages: ["lru-cache"],
   },

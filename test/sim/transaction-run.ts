@@ -2,7 +2,7 @@ import {
   type ConnectionState,
   NEW_CONNECTION,
   SqlConnection,
-} from "../../agent/core/datastore/sql-connection.ts";
+} from "../../agent/core/datastore/connection/sql-connection.ts";
 import { ParseQueue } from "../../agent/core/replica/parse-queue.ts";
 import type { SqlStatement, StatementResult } from "../../agent/core/store/data/types.ts";
 import { parseErrorCode } from "../../agent/platform/errors.ts";

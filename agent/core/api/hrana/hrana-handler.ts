@@ -1,6 +1,6 @@
 import { randomUUID } from "node:crypto";
 import { type JsonValue, TextPieces, writeJsonInTurns } from "../../../platform/encoding/write-json.ts";
-import { SqlConnection } from "../../datastore/sql-connection.ts";
+import { SqlConnection } from "../../datastore/connection/sql-connection.ts";
 import { ParseQueue } from "../../replica/parse-queue.ts";
 import { type ApiRequest, readBody } from "../http/api-request.ts";
 import { type ApiResponse, jsonText } from "../http/api-response.ts";

@@ -1,6 +1,6 @@
 import * as v from "valibot";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { RUN_STATEMENTS_MAX } from "../../datastore/sql-connection.ts";
+import { RUN_STATEMENTS_MAX } from "../../datastore/connection/sql-connection.ts";
 import { STATEMENTS_MAX } from "../../store/data/limits.ts";
 import type { SqlParameter } from "../../store/data/types.ts";
 

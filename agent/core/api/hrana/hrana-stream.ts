@@ -8,7 +8,7 @@ import {
   type ConnectionState,
   NEW_CONNECTION,
   type SqlConnection,
-} from "../../datastore/sql-connection.ts";
+} from "../../datastore/connection/sql-connection.ts";
 import { REQUEST_BYTES_MAX } from "../../store/data/limits.ts";
 import { errorResult } from "../../store/data/statement-error.ts";
 import type { CommandResult, SqlStatement, StatementResult } from "../../store/data/types.ts";

@@ -1,34 +1,34 @@
-import { bool, list, nullable, oneOf, struct, text } from "../../platform/encoding/codec.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { ParseQueue } from "../replica/parse-queue.ts";
-import { TICKET, type Ticket } from "../replica/transaction-request.ts";
-import { QUERY_RESULT_LIMITS, STATEMENTS_MAX } from "../store/data/limits.ts";
-import { rowBytes } from "../store/data/result-budget.ts";
-import { errorResult } from "../store/data/statement-error.ts";
+import { bool, list, nullable, oneOf, struct, text } from "../../../platform/encoding/codec.ts";
+import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import type { ParseQueue } from "../../replica/parse-queue.ts";
+import { TICKET, type Ticket } from "../../replica/transaction-request.ts";
+import { QUERY_RESULT_LIMITS, STATEMENTS_MAX } from "../../store/data/limits.ts";
+import { rowBytes } from "../../store/data/result-budget.ts";
+import { errorResult } from "../../store/data/statement-error.ts";
 import {
   type CommandResult,
   NOTHING_CHANGED,
   type SqlStatement,
   type StatementResult,
-} from "../store/data/types.ts";
-import { formatStatements } from "../store/sql/parse-statements.ts";
+} from "../../store/data/types.ts";
+import { formatStatements } from "../../store/sql/parse-statements.ts";
 import {
   isOnByDefault,
   parseScopedPragma,
   readPragmaQuery,
   SCOPED_PRAGMAS,
   singleRow,
-} from "../store/sql/pragma-check.ts";
-import { joinResults, splitString } from "../store/sql/split-strings.ts";
-import { checkStatement, type SqlCheck } from "../store/sql/sql-check.ts";
+} from "../../store/sql/pragma-check.ts";
+import { joinResults, splitString } from "../../store/sql/split-strings.ts";
+import { checkStatement, type SqlCheck } from "../../store/sql/sql-check.ts";
 import {
   type Control,
   isWrite,
   parseControl,
   type SavepointControl,
   savepointSql,
-} from "../store/sql/transaction-sql.ts";
-import type { SqlService } from "./sql-service.ts";
+} from "../../store/sql/transaction-sql.ts";
+import type { SqlService } from "../sql-service.ts";
 
 /** Everything that a connection remembers between requests. The client keeps it, and may forge it. So it holds no SQL and no rights. */
 export interface ConnectionState {
