@@ -1,6 +1,6 @@
 import { bool, nullable, struct, text, uint, union } from "../../platform/encoding/codec.ts";
 import { GUARD } from "../store/command.ts";
-import { RESULTS, STATEMENTS } from "../store/data/codecs.ts";
+import { SENT_RESULTS, STATEMENTS } from "../store/data/codecs.ts";
 import type { CommandResult, SessionGuard, SqlStatement } from "../store/data/types.ts";
 
 /** Names an interactive transaction at the leader, and how far its client has come. Whoever has a ticket can continue from any node. */
@@ -54,4 +54,4 @@ export const TRANSACTION_REQUEST = union<TransactionRequest>({
   rollback: { ticket: TICKET },
 });
 
-export const TRANSACTION_RESPONSE = struct<TransactionResponse>({ ticket: TICKET, results: RESULTS });
+export const TRANSACTION_RESPONSE = struct<TransactionResponse>({ ticket: TICKET, results: SENT_RESULTS });

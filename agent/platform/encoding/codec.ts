@@ -168,6 +168,12 @@ export function optional<T>(codec: Codec<T>): Codec<T | undefined> {
   return orElse(codec, undefined);
 }
 
+/** A last field that is never stored. */
+export function omitted<T>(): Codec<T | undefined> {
+  const nothing = (): undefined => undefined;
+  return codecOf<T | undefined>(nothing, nothing);
+}
+
 function orElse<T, Missing>(codec: Codec<T>, missing: Missing): Codec<T | Missing> {
   return codecOf<T | Missing>(
     (value) => (value === missing ? missing : codec.write(value as T)),

@@ -1,5 +1,6 @@
 import t from "tap";
 import { COMMAND, endOfLoad } from "../../../agent/core/store/command.ts";
+import { RESULTS, SENT_RESULTS } from "../../../agent/core/store/data/codecs.ts";
 import type { ObjectWrite } from "../../../agent/core/store/data/objects.ts";
 import {
   type BatchCommand,
@@ -73,4 +74,13 @@ t.test("endOfLoad() finds the last command of a load, and no other", async (t) =
     t.strictSame(endOfLoad(COMMAND.encode(end)), end);
   for (const other of [{ ...load, chunk: seed }, commandWith([])])
     t.equal(endOfLoad(COMMAND.encode(other)), null);
+});
+
+t.test("the details of rows travel between nodes, and leave the bytes of format 1 as they are", async (t) => {
+  const rows = { kind: "rows", columns: ["a"], types: ["numeric"], values: [[2], [2]] } as const;
+  const detailed = [{ ...rows, details: { declaredTypes: ["ANY"], wholeReals: [1], lastInsertId: 7 } }];
+  t.equal(RESULTS.encode(detailed).toString("hex"), "81840081616181676e756d657269638281028102");
+  t.strictSame(SENT_RESULTS.decode(SENT_RESULTS.encode(detailed)), detailed);
+  t.strictSame(RESULTS.decode(SENT_RESULTS.encode(detailed)), [rows], "an older node skips them");
+  t.strictSame(SENT_RESULTS.decode(RESULTS.encode(detailed)), [rows], "and sends none");
 });

@@ -49,6 +49,7 @@ t.test("values", async (t) => {
       columns: ["a", "a", "a", "b", "b"],
       types: ["integer", "text", "", "blob", "real"],
       values: [[1, "x", null, Uint8Array.of(0), 0.5]],
+      details: { declaredTypes: [null, null, null, null, null], wholeReals: [], lastInsertId: 0 },
     });
     const prices = "SELECT column1 AS price FROM (VALUES (2.5), (5), (1.0))";
     t.match(await node.queryOne(prices), { types: ["numeric"], values: [[2.5], [5], [1]] });
@@ -60,6 +61,7 @@ t.test("values", async (t) => {
       columns: ["a"],
       types: [""],
       values: [],
+      details: { declaredTypes: [null], wholeReals: [], lastInsertId: 0 },
     });
   });
 

@@ -1,7 +1,7 @@
 import { convert, list, nullable, optional, struct, text } from "../../../platform/encoding/codec.ts";
 import { parseErrorCode } from "../../../platform/errors.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { POSITION, RESULTS } from "../../store/data/codecs.ts";
+import { POSITION, SENT_RESULTS } from "../../store/data/codecs.ts";
 import type { CommandResult, LogPosition } from "../../store/data/types.ts";
 import { outcomeUnknown } from "../sql-errors.ts";
 
@@ -104,6 +104,6 @@ const ERROR = convert<TrivetError, { readonly code: string; readonly message: st
 /** The leader's response to a proposal. */
 export const APPLIED = struct<Applied>({
   position: POSITION,
-  result: RESULTS,
+  result: SENT_RESULTS,
   refusals: optional(list(nullable(ERROR))),
 });

@@ -3,21 +3,24 @@ import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { QUERY_RESULT_LIMITS } from "../data/limits.ts";
 import { ResultBudget } from "../data/result-budget.ts";
 import { errorResult, StatementError, toErrorResult } from "../data/statement-error.ts";
-import type {
-  Query,
-  QueryResponse,
-  SqlParameters,
-  SqlStatement,
-  SqlValue,
-  StatementResult,
+import {
+  NOTHING_CHANGED,
+  type Query,
+  type QueryResponse,
+  type RowDetails,
+  type SqlParameters,
+  type SqlStatement,
+  type SqlValue,
+  type StatementResult,
 } from "../data/types.ts";
 import type { CachedStatement, DatabaseFile } from "../engine/database-file.ts";
-import { type PreparedStatement, toNumberIfExact } from "../engine/prepared-statement.ts";
+import { type PreparedStatement, type StorageClass, toNumberIfExact } from "../engine/prepared-statement.ts";
+import { parseDescribe } from "../sql/describe-sql.ts";
 import { encodeIfSmall } from "../sql/encode-results.ts";
 import { parseStatements } from "../sql/parse-statements.ts";
 import { checkRequest } from "../sql/request-check.ts";
 import { joinResults, splitString } from "../sql/split-strings.ts";
-import { SEVERAL_STATEMENTS, type SqlCheck } from "../sql/sql-check.ts";
+import { checkStatement, SEVERAL_STATEMENTS, type SqlCheck } from "../sql/sql-check.ts";
 import { COUNTED_VERBS, readSqlShape } from "../sql/sql-shape.ts";
 
 export interface RanStatement {
@@ -42,9 +45,16 @@ export function runStatement(
     const rows = prepared.columnCount > 0 ? readRows(prepared, hasRow, budget) : null;
     const rowsAffected = COUNTED_VERBS.has(verb) ? file.connection.changes : 0;
     requireExpected(statement, rowsAffected);
-    if (rows !== null) return { verb, result: rows };
     const lastInsertId = toNumberIfExact(file.connection.lastInsertRowid);
-    return { verb, result: { kind: "changed", lastInsertId, rowsAffected } };
+    if (rows === null) return { verb, result: { kind: "changed", lastInsertId, rowsAffected } };
+    const { columns, types, values, wholeReals } = rows;
+    const details = {
+      declaredTypes: readDeclaredTypes(file, cached),
+      wholeReals,
+      // A query must not show the rowid of another client's write.
+      lastInsertId: rowsAffected > 0 ? lastInsertId : 0,
+    };
+    return { verb, result: { kind: "rows", columns, types, values, details } };
   });
 }
 
@@ -84,12 +94,31 @@ export function runRead(
     );
   // Prefix an unrecognized statement with EXPLAIN. SQLite then reports its syntax error, but does not run it if it turns out to be valid.
   const sql = check.isUnrecognized ? `EXPLAIN ${check.sql}` : check.sql;
+  const described = parseDescribe(sql);
   try {
+    if (described !== null) return describe(file, described, budget);
     return runStatement(file, { sql, parameters }, budget).result;
   } catch (error) {
     if (budget.isExceeded) throw error;
     return toErrorResult(error);
   }
+}
+
+/** Compiles a statement without running it, and returns its columns with no rows. */
+function describe(file: DatabaseFile, sql: string, budget: ResultBudget): StatementResult {
+  // The caller has checked the text only as an EXPLAIN, and SQLite applies some PRAGMAs as soon as it compiles them.
+  const check = checkStatement(sql);
+  if (!check.ok || check.isScopedPragma || check.result !== null) return NOTHING_CHANGED;
+  return file.statements.use(check.sql, (cached) => {
+    if (cached === null) return NOTHING_CHANGED;
+    const { columns, types, values, wholeReals } = readRows(cached.prepared, false, budget);
+    const details = { declaredTypes: readDeclaredTypes(file, cached), wholeReals, lastInsertId: 0 };
+    return { kind: "rows", columns, types, values, details };
+  });
+}
+
+function readDeclaredTypes(file: DatabaseFile, statement: CachedStatement): RowDetails["declaredTypes"] {
+  return statement.isExplain ? [] : file.internals.declaredTypes(statement.prepared);
 }
 
 function requireExpected({ expect }: SqlStatement, changes: number): void {
@@ -106,38 +135,45 @@ function requireSingle({ prepared }: CachedStatement): void {
   throw new StatementError("several-statements", SEVERAL_STATEMENTS);
 }
 
-function readRows(prepared: PreparedStatement, hasRow: boolean, budget: ResultBudget): StatementResult {
+interface Rows extends Pick<RowDetails, "wholeReals"> {
+  readonly columns: readonly string[];
+  readonly types: readonly string[];
+  readonly values: readonly (readonly SqlValue[])[];
+}
+
+function readRows(prepared: PreparedStatement, hasRow: boolean, budget: ResultBudget): Rows {
   const columns = prepared.readColumnNames();
   for (const column of columns) budget.spendValue(column);
   const types = columns.map(() => "");
   const values: SqlValue[][] = [];
+  const wholeReals: number[] = [];
   for (let isRow = hasRow; isRow; isRow = prepared.step()) {
     const row: SqlValue[] = [];
-    for (const [column, type] of types.entries()) {
-      const value = prepared.readColumn(column);
-      if (type === "" && value !== null) types[column] = prepared.readColumnType(column);
-      else if (NUMERIC_TYPES.has(type)) {
-        const isIntegral = type === "real" && Number.isInteger(value);
-        const isInteger = isIntegral && prepared.readColumnType(column) === "integer";
-        types[column] = isInteger ? "numeric" : widen(type, value);
-      }
+    for (let column = 0; column < columns.length; column++) {
+      const stored = prepared.readColumnType(column);
+      const value = prepared.readColumn(column, stored);
+      if (stored === "real" && Number.isSafeInteger(value))
+        wholeReals.push(values.length * columns.length + column);
+      if (stored !== "null") types[column] = widen(types[column] ?? "", stored, value);
       budget.spendValue(value);
       row.push(value);
     }
     budget.spendRow();
     values.push(row);
   }
-  return { kind: "rows", columns, types, values };
+  const isMixed = (cell: number): boolean => types[cell % columns.length] !== "real";
+  return { columns, types, values, wholeReals: wholeReals.filter(isMixed) };
 }
 
-const NUMERIC_TYPES: ReadonlySet<string> = new Set(["integer", "real", "numeric"]);
-
 /**
- * Widens a numeric column type so that it also covers `value`, because clients convert every value to the column's type. For example, a
- * DECIMAL column stores 5 as an integer and 2.5 as a real, and rqlite's client would truncate the 2.5 to 2.
+ * Widens a column's type so that it also covers `value`, because clients convert every value to the column's type. For example, a DECIMAL
+ * column stores 5 as an integer and 2.5 as a real, and rqlite's client would truncate the 2.5 to 2.
+ * The types are part of the results that nodes compare, so these rules must never change.
  */
-function widen(type: string, value: SqlValue): string {
-  if (typeof value === "string") return "text";
-  if (value instanceof Uint8Array) return "blob";
-  return type === "integer" && typeof value === "number" && !Number.isInteger(value) ? "numeric" : type;
+function widen(type: string, stored: StorageClass, value: SqlValue): string {
+  if (type === "text" || type === "blob") return type;
+  if (type === "" || stored === "text" || stored === "blob") return stored;
+  if (typeof value !== "number") return type;
+  const isMixed = type === "real" ? stored === "integer" : !Number.isInteger(value);
+  return isMixed ? "numeric" : type;
 }

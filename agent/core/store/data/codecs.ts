@@ -9,6 +9,7 @@ import {
   lazy,
   list,
   nullable,
+  omitted,
   oneOf,
   optional,
   struct,
@@ -21,6 +22,7 @@ import { type Exceeded, QUOTAS, STEP_OUTCOMES } from "./stream.ts";
 import type {
   CommandResult,
   LogPosition,
+  RowDetails,
   SqlParameter,
   SqlParameters,
   SqlReal,
@@ -61,22 +63,34 @@ export const ROW = checked<readonly SqlValue[]>(
 );
 
 /** The codec for a command's results. Its output goes into the digest that nodes compare, and is stored as a session's last response. */
-export const RESULTS: Codec<CommandResult> = list(
-  union<StatementResult>({
-    rows: { columns: list(text), types: list(text), values: list(ROW) },
-    changed: { lastInsertId: int64, rowsAffected: uint },
-    error: { code: text, message: text },
-    session: { id: int },
-    objects: { revision: uint, uids: list(text) },
-    kv: { revision: uint, response: bytes },
-    step: {
-      outcome: oneOf(STEP_OUTCOMES),
-      owner: uint,
-      exceeded: nullable(struct<Exceeded>({ quota: oneOf(QUOTAS), isShare: bool })),
-    },
-    batch: { results: list(lazy(() => RESULTS)) },
-  }),
+export const RESULTS = resultsCodec(omitted());
+
+/** The codec for results that one node sends to another. */
+export const SENT_RESULTS = resultsCodec(
+  optional(
+    struct<RowDetails>({ declaredTypes: list(nullable(text)), wholeReals: list(uint), lastInsertId: int64 }),
+  ),
 );
+
+function resultsCodec(details: Codec<RowDetails | undefined>): Codec<CommandResult> {
+  const results: Codec<CommandResult> = list(
+    union<StatementResult>({
+      rows: { columns: list(text), types: list(text), values: list(ROW), details },
+      changed: { lastInsertId: int64, rowsAffected: uint },
+      error: { code: text, message: text },
+      session: { id: int },
+      objects: { revision: uint, uids: list(text) },
+      kv: { revision: uint, response: bytes },
+      step: {
+        outcome: oneOf(STEP_OUTCOMES),
+        owner: uint,
+        exceeded: nullable(struct<Exceeded>({ quota: oneOf(QUOTAS), isShare: bool })),
+      },
+      batch: { results: list(lazy(() => results)) },
+    }),
+  );
+  return results;
+}
 
 export function isSqlReal(value: unknown): value is SqlReal {
   return Array.isArray(value) && value.length === 1 && typeof value[0] === "number";

@@ -231,6 +231,19 @@ export type ResponseTo<Request extends { readonly kind: string }, Response = Sta
 export type Command =
   BatchCommand | OpenSessionCommand | ObjectsCommand | LoadCommand | ClockLeapCommand | UpgradeCommand;
 
+/**
+ * What a driver needs to know besides the rows. Format 1 hashes and stores results without this. So it is missing from a response that a
+ * session has kept, and from the responses of 0.1.0.
+ */
+export interface RowDetails {
+  /** For each column, the type in its table's definition. Null for an expression. */
+  readonly declaredTypes: readonly (string | null)[];
+  /** The cells that hold a REAL such as 2.0 although their column's type is not `real`, counted row by row. */
+  readonly wholeReals: readonly number[];
+  /** As in a result of the kind `changed`. */
+  readonly lastInsertId: number | bigint;
+}
+
 export type StatementResult =
   | {
       readonly kind: "rows";
@@ -238,6 +251,7 @@ export type StatementResult =
       /** For each column, a type that covers its values (integer, real, numeric, text or blob), or "" if all are NULL. */
       readonly types: readonly string[];
       readonly values: readonly (readonly SqlValue[])[];
+      readonly details?: RowDetails | undefined;
     }
   | { readonly kind: "changed"; readonly lastInsertId: number | bigint; readonly rowsAffected: number }
   /** The result of `open-session`. */

@@ -294,8 +294,9 @@ function firstColumn(row: PreparedStatement): SqlValue {
 
 export interface CachedStatement {
   readonly prepared: PreparedStatement;
-  /** The `verb` of the statement's `SqlShape`. */
+  /** As in the statement's `SqlShape`. */
   readonly verb: string;
+  readonly isExplain: boolean;
 }
 
 /**
@@ -351,7 +352,8 @@ class StatementCache {
     const prepared = this.#connection.prepare(sql);
     if (prepared === null) return null;
     if (author === "user") this.#internals.journal(prepared);
-    const statement = { prepared, verb: readSqlShape(sql).verb };
+    const { verb, isExplain } = readSqlShape(sql);
+    const statement = { prepared, verb, isExplain };
     if (sql.length <= CACHED_TEXT_MAX) this.#statements.set(sql, statement, { size: sql.length });
     return statement;
   }

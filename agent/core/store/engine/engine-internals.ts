@@ -3,10 +3,10 @@ import { VALUE_BYTES_MAX } from "../data/limits.ts";
 import { SQLITE_ERROR, SQLITE_FULL, SQLITE_TOOBIG, SqliteError } from "../data/statement-error.ts";
 import type { PreparedStatement } from "./prepared-statement.ts";
 import { SqliteConnection } from "./sqlite-connection.ts";
-import type { SqliteWasm } from "./sqlite-wasm.ts";
+import { readText, type SqliteWasm } from "./sqlite-wasm.ts";
 
 /**
- * Access to six SQLite internals that determinism needs and that the build does not export. They are read and written directly in SQLite's
+ * Access to the SQLite internals that the store needs and that the build does not export. They are read and written directly in SQLite's
  * memory. At startup, each is found by searching for known values and then tested, so the store never opens with an incompatible build.
  *
  * - The number of bytes drawn from SQLite's random generator (random.c: ChaCha20, whose state begins with "expand 32-byte k"). Since
@@ -20,6 +20,7 @@ import type { SqliteWasm } from "./sqlite-wasm.ts";
  *   would make the index's in-memory cache stale, and a restarted node would diverge.
  * - The statement journal flag (`Vdbe.usesStmtJournal`). SQLite omits the journal if it expects no error to need one. If an AUTOINCREMENT
  *   table then runs out of rowids, SQLite rolls back the whole transaction, including other entries.
+ * - The declared types of a result's columns (`Vdbe.aColName`), by which drivers convert values.
  */
 export interface EngineInternals {
   /** Returns the total number of bytes drawn from SQLite's generator. The WAL draws 4 at a time, and a random rowid draws 8. */
@@ -42,6 +43,8 @@ export interface EngineInternals {
    * either after a schema change or to plan for a parameter's value (such as the LIMIT of a SELECT).
    */
   journal(statement: PreparedStatement): void;
+  /** Works like sqlite3_column_decltype for each column. The statement must not be an EXPLAIN, whose columns are not in that array. */
+  declaredTypes(statement: PreparedStatement): readonly (string | null)[];
 }
 
 const CHACHA_CONSTANT = Buffer.from("expand 32-byte k");
@@ -91,8 +94,14 @@ const JOURNALED_STATEMENTS = [
   ["UPDATE OR IGNORE strict SET a = 1", false],
 ] as const;
 const JOURNALED_ROUNDS = 3;
-/** An upper bound on the offset of the flags in struct Vdbe. */
+/** An upper bound on the offsets of the fields in struct Vdbe that are used here. */
 const STATEMENT_BYTES_MAX = 256;
+/** struct Mem begins with a union of 8 bytes, and then has the pointer to its text. */
+const VALUE_TEXT_OFFSET = 8;
+/** An upper bound on the size of struct Mem. */
+const VALUE_STRUCT_BYTES_MAX = 128;
+/** SQLite allows a type name of any length, and a result may repeat it for each column. */
+const DECLARED_TYPE_LENGTH_MAX = 256;
 
 export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
   using connection = new SqliteConnection(wasm, ":memory:");
@@ -131,6 +140,7 @@ export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
       setFlags(target, FLAG_DEFENSIVE, FLAG_DEFENSIVE);
     },
     journal,
+    declaredTypes: findDeclaredTypes(connection),
   };
   internals.setLimits(connection);
   const run = (sql: string): void => connection.run(sql);
@@ -251,7 +261,11 @@ function findFlags(connection: SqliteConnection): number {
 
 /** Returns all offsets at which a connection may have a field of this size. */
 function connectionOffsets(fieldBytes: number): readonly number[] {
-  return Array.from({ length: CONNECTION_BYTES_MAX / fieldBytes }, (_, nth) => nth * fieldBytes);
+  return offsetsBelow(CONNECTION_BYTES_MAX, fieldBytes);
+}
+
+function offsetsBelow(end: number, step: number): readonly number[] {
+  return Array.from({ length: end / step }, (_, nth) => nth * step);
 }
 
 function requireOne([found, ...others]: readonly number[], what: string): number {
@@ -299,6 +313,38 @@ function requireJournal(connection: SqliteConnection, journal: (statement: Prepa
   invariant(connection.inTransaction, "SQLite ends the transaction of a statement that has a journal");
   connection.run("ROLLBACK");
   statement.finalize();
+}
+
+/** Locates the array of values that holds the names of a result's columns, and after those their declared types. */
+function findDeclaredTypes(connection: SqliteConnection): EngineInternals["declaredTypes"] {
+  const { wasm } = connection;
+  connection.run("CREATE TABLE typed (price DECIMAL(8, 2), at DATETIME)");
+  using sample = requireStatement(connection, "SELECT price, 1, at FROM typed");
+  const names = [0, 1, 2].map((column) => wasm.api._sqlite3_column_name(sample.pointer, column));
+  const readPointer = (at: number): number =>
+    at + 4 <= wasm.memory().length ? wasm.memory().readUInt32LE(at) : 0;
+  const hasName = (value: number, column: number): boolean =>
+    readPointer(value + VALUE_TEXT_OFFSET) === names[column];
+  const offset = requireOne(
+    offsetsBelow(STATEMENT_BYTES_MAX, 4).filter((at) => hasName(readPointer(sample.pointer + at), 0)),
+    "column names",
+  );
+  const first = readPointer(sample.pointer + offset);
+  const valueBytes = requireOne(
+    offsetsBelow(VALUE_STRUCT_BYTES_MAX, 4).filter(
+      (size) => hasName(first + size, 1) && hasName(first + 2 * size, 2),
+    ),
+    "column names",
+  );
+  const declaredTypes: EngineInternals["declaredTypes"] = ({ pointer, columnCount }) => {
+    const types = readPointer(pointer + offset) + columnCount * valueBytes;
+    return Array.from({ length: columnCount }, (_, column) => {
+      const text = wasm.api._sqlite3_value_text(types + column * valueBytes);
+      return text === 0 ? null : readText(wasm, text).slice(0, DECLARED_TYPE_LENGTH_MAX);
+    });
+  };
+  invariant(declaredTypes(sample).join("|") === "DECIMAL(8, 2)||DATETIME", notFound("declared types"));
+  return declaredTypes;
 }
 
 function requireStatement(connection: SqliteConnection, sql: string): PreparedStatement {

@@ -17,7 +17,9 @@ const TYPE_INTEGER = 1;
 const TYPE_FLOAT = 2;
 const TYPE_TEXT = 3;
 const TYPE_BLOB = 4;
-const TYPE_NAMES: readonly (string | undefined)[] = [undefined, "integer", "real", "text", "blob"];
+/** By SQLite's number of the type, from 1. */
+const STORAGE_CLASSES = ["integer", "real", "text", "blob", "null"] as const;
+export type StorageClass = (typeof STORAGE_CLASSES)[number];
 
 /**
  * A compiled statement. Call `bind`, then `step` until it returns false, then `reset`. After that, reuse it or call `finalize`.
@@ -96,25 +98,25 @@ export class PreparedStatement {
     );
   }
 
-  /** Returns the storage class of a value in the current row: integer, real, text, blob or null. */
-  readColumnType(column: number): string {
-    return TYPE_NAMES[this.#owner.wasm.api._sqlite3_column_type(this.pointer, column)] ?? "null";
+  /** Returns the storage class of a value in the current row. */
+  readColumnType(column: number): StorageClass {
+    return STORAGE_CLASSES[this.#owner.wasm.api._sqlite3_column_type(this.pointer, column) - 1] ?? "null";
   }
 
   /** Reads a value of the current row. Integers beyond 2^53 become BigInt, and text may contain NUL. */
-  readColumn(column: number): SqlValue {
+  readColumn(column: number, type = this.readColumnType(column)): SqlValue {
     const { api, memory } = this.#owner.wasm;
-    switch (api._sqlite3_column_type(this.pointer, column)) {
-      case TYPE_INTEGER:
+    switch (type) {
+      case "integer":
         return toNumberIfExact(api._sqlite3_column_int64(this.pointer, column));
-      case TYPE_FLOAT:
+      case "real":
         return api._sqlite3_column_double(this.pointer, column);
-      case TYPE_TEXT: {
+      case "text": {
         const pointer = requirePointer(api._sqlite3_column_text(this.pointer, column));
         const size = api._sqlite3_column_bytes(this.pointer, column);
         return memory().toString("utf8", pointer, pointer + size);
       }
-      case TYPE_BLOB: {
+      case "blob": {
         const pointer = api._sqlite3_column_blob(this.pointer, column);
         const size = api._sqlite3_column_bytes(this.pointer, column);
         return Uint8Array.prototype.slice.call(memory(), pointer, pointer + size);

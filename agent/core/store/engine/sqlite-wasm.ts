@@ -48,6 +48,7 @@ interface SqliteApi {
     free: number,
   ): number;
   _sqlite3_value_int64(value: number): bigint;
+  _sqlite3_value_text(value: number): number;
   _sqlite3_result_int64(context: number, value: bigint): void;
   _sqlite3_result_blob(context: number, blob: number, size: number, free: number): void;
   _sqlite3_result_error(context: number, message: number, size: number): void;
@@ -231,6 +232,7 @@ const API_NAMES = [
   "_sqlite3_column_bytes",
   "_sqlite3_create_function_v2",
   "_sqlite3_value_int64",
+  "_sqlite3_value_text",
   "_sqlite3_result_int64",
   "_sqlite3_result_blob",
   "_sqlite3_result_error",

@@ -79,6 +79,12 @@ export function checkStatement(sql: string): SqlCheck {
   return check;
 }
 
+/** True if `sql` is valid and read-only. */
+export function isReadOnly(sql: string): boolean {
+  const check = checkStatement(sql);
+  return check.ok && check.isReadOnly;
+}
+
 /** Like `checkStatement`, but allows reserved names. See `SqlStatement.isInternal`. */
 export function checkInternal(sql: string): SqlCheck {
   const shape = readSqlShape(sql, TOKENS_MAX + 1);
@@ -95,7 +101,8 @@ function checkText(sql: string): SqlCheck {
 
 function checkShape(sql: string, shape: SqlShape, isSuspect: boolean): SqlVerdict {
   if (sql.includes("\0")) {
-    return refuse("nul-in-sql", "The statement contains a NUL character. Pass such text as a parameter.");
+    const advice = "Pass such text as a parameter. If the SQL is in UTF-16, convert it to UTF-8.";
+    return refuse("nul-in-sql", `The statement contains a NUL character. ${advice}`);
   }
   if (shape.tokenCount > TOKENS_MAX) return refuse("too-large", TOO_MANY_TOKENS);
   if (shape.hasSecond) return refuse("several-statements", SEVERAL_STATEMENTS);

@@ -41,12 +41,21 @@ export function readSqlShape(sql: string, countMax?: number): SqlShape {
 
 /** Splits a text into its statements, verbatim and without the separating `;`. */
 export function splitStatements(all: SqlTokens): readonly string[] {
-  const statements: string[] = [];
+  return Array.from(findStatements(all), ({ tokens }) => tokens.written(tokens.length));
+}
+
+interface FoundStatement {
+  readonly tokens: SqlTokens;
+  /** The offset in the text after its `;`. Null if the text ends first. */
+  readonly endOffset: number | null;
+}
+
+export function* findStatements(all: SqlTokens): Generator<FoundStatement, void> {
   for (let rest = all; ;) {
     rest = rest.slice(skipSemicolons(rest, 0));
-    if (rest.length === 0) return statements;
-    const end = findEnd(rest, 0);
-    statements.push(rest.written(end));
+    if (rest.length === 0) return;
+    const end = findEnd(rest, explainLength(rest));
+    yield { tokens: rest.slice(0, end), endOffset: end < rest.length ? rest.offset(end) + 1 : null };
     rest = rest.slice(end);
   }
 }

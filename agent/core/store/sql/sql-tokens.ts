@@ -102,6 +102,11 @@ export class SqlTokens {
     return this.#sql.slice(starts[this.#first], ends[this.#first + count - 1]);
   }
 
+  /** Returns the offset in the source text at which the token begins. The index must be in the range. */
+  offset(at: number): number {
+    return this.#columns.starts[this.#first + at] ?? 0;
+  }
+
   slice(from: number, to = this.length): SqlTokens {
     return new SqlTokens(this.#sql, this.#columns, this.#first + from, Math.max(0, to - from));
   }
