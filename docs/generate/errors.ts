@@ -38,7 +38,7 @@ table gives none, the HTTP status is 500 and the gRPC status is \`FAILED_PRECOND
       ["not done", "Nothing was changed, and the same request may succeed later or on another node."],
       [
         "unknown, or none given",
-        "A write may have been applied. It is safe to send it again only with the same [session and sequence number](../sql.md#exactly-once).",
+        "A write may have been applied. It is safe to send it again only with the same [session and sequence number](../http.md#exactly-once).",
       ],
     ],
   ),

@@ -24,8 +24,9 @@ security:
 tags:
   - name: SQL
     description: >-
-      The routes under `/v2` are compatible with libSQL. The others are compatible with rqlite, whose parameters `qualify_columns`,
-      `raft_index`, `vtypes` and `errors=v2` are rejected. [SQL and HTTP](../sql.md) is the guide.
+      The routes under `/v2` and `/v3` are compatible with libSQL. The others are compatible with rqlite, whose parameters
+      `qualify_columns`, `raft_index`, `vtypes` and `errors=v2` are rejected. [SQL](../sql.md) and [SQL over HTTP](../http.md) are the
+      guides.
   - name: Objects
     description: An object is a small named document. Each change gives it a higher revision, and clients can watch for changes.
   - name: Stream
@@ -146,7 +147,7 @@ paths:
             type: string
         - name: level
           in: query
-          description: The [read consistency](../sql.md). The default is `linearizable`. `auto` means `weak`.
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`. `auto` means `weak`.
           schema:
             type: string
             enum:
@@ -216,7 +217,7 @@ paths:
       parameters:
         - name: level
           in: query
-          description: The [read consistency](../sql.md). The default is `linearizable`. `auto` means `weak`.
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`. `auto` means `weak`.
           schema:
             type: string
             enum:
@@ -316,7 +317,7 @@ paths:
             type: integer
         - name: level
           in: query
-          description: The [read consistency](../sql.md). The default is `linearizable`. `auto` means `weak`.
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`. `auto` means `weak`.
           schema:
             type: string
             enum:
@@ -414,17 +415,17 @@ paths:
                   - session
         default:
           $ref: '#/components/responses/Error'
-  /v2/pipeline:
+  /v3/pipeline:
     post:
-      operationId: pipeline
+      operationId: pipeline3
       tags:
         - SQL
-      summary: Serves libSQL's drivers, with version 2 of Hrana over HTTP.
+      summary: Serves libSQL's drivers, with version 3 of Hrana over HTTP, in JSON.
       description: >-
-        Serves libSQL's drivers, with version 2 of [Hrana over
-        HTTP](https://github.com/tursodatabase/libsql/blob/main/docs/HTTP_V2_SPEC.md). A [transaction](../sql.md#transactions) can span
-        requests, and each request may go to any node. A statement that writes needs the role `writer`. The request `describe` is not
-        supported. Role: `reader`.
+        Serves libSQL's drivers, with version 3 of [Hrana](https://github.com/tursodatabase/libsql/blob/main/docs/HRANA_3_SPEC.md) over
+        HTTP, in JSON. A [transaction](../sql.md#transactions) can span requests, and each request may go to any node. A statement that
+        writes needs the role `writer`. A session covers the writes outside a transaction, and each of them uses the next sequence number.
+        Role: `reader`.
       x-role: reader
       parameters:
         - name: timeout
@@ -434,6 +435,32 @@ paths:
             schema change, and for a transaction's first statement, it is `request-timeout-max-ms`.
           schema:
             type: string
+        - name: level
+          in: query
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`. `auto` means `weak`.
+          schema:
+            type: string
+            enum:
+              - none
+              - weak
+              - linearizable
+              - strong
+              - auto
+        - name: freshness
+          in: query
+          description: For rqlite's clients. Any value turns the level `none` into `weak`.
+          schema:
+            type: string
+        - name: session
+          in: query
+          description: The id from `POST /db/session`. A write that is sent again with the same `session` and `sequence` is applied only once.
+          schema:
+            type: integer
+        - name: sequence
+          in: query
+          description: The write's number in its session, from 1. Use a higher number for each new write.
+          schema:
+            type: integer
       requestBody:
         required: true
         content:
@@ -482,6 +509,165 @@ paths:
                   - results
         default:
           $ref: '#/components/responses/Error'
+  /v2/pipeline:
+    post:
+      operationId: pipeline
+      tags:
+        - SQL
+      summary: The same as `POST /v3/pipeline`, for drivers of version 2.
+      description: 'The same as `POST /v3/pipeline`, for drivers of version 2. Role: `reader`.'
+      x-role: reader
+      parameters:
+        - name: timeout
+          in: query
+          description: >-
+            The time limit for each statement, as a duration. The default is the setting `query-timeout-ms` or `request-timeout-ms`. For a
+            schema change, and for a transaction's first statement, it is `request-timeout-max-ms`.
+          schema:
+            type: string
+        - name: level
+          in: query
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`. `auto` means `weak`.
+          schema:
+            type: string
+            enum:
+              - none
+              - weak
+              - linearizable
+              - strong
+              - auto
+        - name: freshness
+          in: query
+          description: For rqlite's clients. Any value turns the level `none` into `weak`.
+          schema:
+            type: string
+        - name: session
+          in: query
+          description: The id from `POST /db/session`. A write that is sent again with the same `session` and `sequence` is applied only once.
+          schema:
+            type: integer
+        - name: sequence
+          in: query
+          description: The write's number in its session, from 1. Use a higher number for each new write.
+          schema:
+            type: integer
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                baton:
+                  description: The baton of the last response, or null to open a connection.
+                  type:
+                    - string
+                    - 'null'
+                requests:
+                  description: Hrana's requests, in the order in which they run.
+                  type: array
+                  items:
+                    type: object
+              required:
+                - requests
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  baton:
+                    description: The connection's state, for the next request. Null once it is closed.
+                    type:
+                      - string
+                      - 'null'
+                  base_url:
+                    description: Always null.
+                    type:
+                      - string
+                      - 'null'
+                  results:
+                    description: One result for each request. An error also has a `trivet_code` from [Error codes](errors.md).
+                    type: array
+                    items:
+                      type: object
+                required:
+                  - baton
+                  - base_url
+                  - results
+        default:
+          $ref: '#/components/responses/Error'
+  /v3/cursor:
+    post:
+      operationId: cursor
+      tags:
+        - SQL
+      summary: Runs one batch of Hrana, and responds with a line for each row.
+      description: 'Runs one batch of Hrana, and responds with a line for each row. Role: `reader`.'
+      x-role: reader
+      parameters:
+        - name: timeout
+          in: query
+          description: >-
+            The time limit for each statement, as a duration. The default is the setting `query-timeout-ms` or `request-timeout-ms`. For a
+            schema change, and for a transaction's first statement, it is `request-timeout-max-ms`.
+          schema:
+            type: string
+        - name: level
+          in: query
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`. `auto` means `weak`.
+          schema:
+            type: string
+            enum:
+              - none
+              - weak
+              - linearizable
+              - strong
+              - auto
+        - name: freshness
+          in: query
+          description: For rqlite's clients. Any value turns the level `none` into `weak`.
+          schema:
+            type: string
+        - name: session
+          in: query
+          description: The id from `POST /db/session`. A write that is sent again with the same `session` and `sequence` is applied only once.
+          schema:
+            type: integer
+        - name: sequence
+          in: query
+          description: The write's number in its session, from 1. Use a higher number for each new write.
+          schema:
+            type: integer
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                baton:
+                  description: The baton of the last response, or null to open a connection.
+                  type:
+                    - string
+                    - 'null'
+                batch:
+                  type: object
+              required:
+                - batch
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/x-ndjson:
+              schema:
+                description: The next baton on the first line, and then Hrana's cursor entries.
+                type: object
+                additionalProperties: {}
+        default:
+          $ref: '#/components/responses/Error'
   /v2:
     get:
       operationId: probeHrana
@@ -489,6 +675,25 @@ paths:
         - SQL
       summary: Tells a libSQL driver that version 2 of Hrana is supported.
       description: 'Tells a libSQL driver that version 2 of Hrana is supported. Role: `reader`.'
+      x-role: reader
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                description: An empty object.
+                type: object
+                properties: {}
+        default:
+          $ref: '#/components/responses/Error'
+  /v3:
+    get:
+      operationId: probeHrana3
+      tags:
+        - SQL
+      summary: Tells a libSQL driver that version 3 of Hrana is supported.
+      description: 'Tells a libSQL driver that version 3 of Hrana is supported. Role: `reader`.'
       x-role: reader
       responses:
         '200':
@@ -821,7 +1026,7 @@ paths:
             type: string
         - name: level
           in: query
-          description: The [read consistency](../sql.md). The default is `linearizable`.
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`.
           schema:
             type: string
             enum:
@@ -972,7 +1177,7 @@ paths:
             type: string
         - name: level
           in: query
-          description: The [read consistency](../sql.md). The default is `linearizable`.
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`.
           schema:
             type: string
             enum:
@@ -1048,7 +1253,7 @@ paths:
             type: string
         - name: level
           in: query
-          description: The [read consistency](../sql.md). The default is `linearizable`.
+          description: The [read consistency](../http.md#read-consistency). The default is `linearizable`.
           schema:
             type: string
             enum:
@@ -3032,7 +3237,7 @@ components:
           description: A message for a person, which may change between releases.
           type: string
         message:
-          description: The same as `error`. Only `POST /v2/pipeline` has it, because libSQL's drivers read this field.
+          description: The same as `error`. Only the routes of Hrana have it, because libSQL's drivers read this field.
           type: string
       required:
         - code

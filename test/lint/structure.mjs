@@ -99,7 +99,9 @@ const FOLDERS = {
       ...["core/store/sql/parse-statements.ts", "core/store/sql/encode-results.ts"],
       "core/store/data/limits.ts",
       "core/store/data/statement-error.ts",
+      "core/store/sql/sql-check.ts",
       "core/store/sql/sql-shape.ts",
+      "core/store/sql/sql-tokens.ts",
       ...["core/security/access-tokens.ts", "core/security/keys/operator-token.ts"],
       ...[
         "core/config/duration.ts",

@@ -1,8 +1,8 @@
 import {
   type ConnectionState,
   NEW_CONNECTION,
-  SqlConnection,
-} from "../../agent/core/datastore/connection/sql-connection.ts";
+} from "../../agent/core/datastore/connection/connection-state.ts";
+import { SqlConnection } from "../../agent/core/datastore/connection/sql-connection.ts";
 import { ParseQueue } from "../../agent/core/replica/parse-queue.ts";
 import type { SqlStatement, StatementResult } from "../../agent/core/store/data/types.ts";
 import { parseErrorCode } from "../../agent/platform/errors.ts";

@@ -4,7 +4,7 @@ import { type AgentScore, type AgentStatus, checkReadiness } from "../status/age
 import { type ServiceRoute, Services } from "../status/service.ts";
 import type { HranaHandler } from "./hrana/hrana-handler.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
-import { type ApiResponse, JSON_HEADERS, json, PIPELINE_PATH } from "./http/api-response.ts";
+import { type ApiResponse, JSON_HEADERS, json } from "./http/api-response.ts";
 import { type Handler, Router } from "./http/router.ts";
 import { BackupHandler } from "./routes/backup-handler.ts";
 import { addClusterRoutes, type ClusterRoutesOptions } from "./routes/cluster-routes.ts";
@@ -60,16 +60,19 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   router.route("/db/request", write, unified);
   router.route("/db/session", write, (request) => sql.openSession(api, request));
 
-  // The handler requires the writer role for statements that write. It loads on demand, because only libSQL's drivers need it.
-  let hrana: HranaHandler | undefined;
-  router.route(PIPELINE_PATH, { POST: "reader" }, async (request) => {
-    if (hrana === undefined) {
-      const { HranaHandler } = await import("./hrana/hrana-handler.ts");
-      hrana ??= new HranaHandler(api);
-    }
-    return hrana.handle(request);
-  });
-  router.route("/v2", read, () => json({}));
+  // The handler requires the writer role for statements that write. It loads on demand, because only libSQL's drivers and `trivet sql` need it.
+  let loadedHrana: Promise<HranaHandler> | undefined;
+  const hrana =
+    (route: "pipeline" | "cursor"): Handler =>
+    async (request) => {
+      loadedHrana ??= import("./hrana/hrana-handler.ts").then(({ HranaHandler }) => new HranaHandler(api));
+      return (await loadedHrana)[route](request);
+    };
+  for (const version of ["/v2", "/v3"]) {
+    router.route(version, read, () => json({}));
+    router.route(`${version}/pipeline`, { POST: "reader" }, hrana("pipeline"));
+  }
+  router.route("/v3/cursor", { POST: "reader" }, hrana("cursor"));
 
   // Replacing the whole database requires more than the writer role.
   router.route("/db/load", { POST: "local" }, orLeader(upload("any")));

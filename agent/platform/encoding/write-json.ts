@@ -7,8 +7,18 @@ export type JsonValue =
   | number
   | bigint
   | string
+  | JsonText
   | Iterable<JsonValue>
   | { readonly [key: string]: JsonValue | undefined };
+
+/** JSON that is already serialized. */
+export class JsonText {
+  readonly text: string;
+
+  constructor(text: string) {
+    this.text = text;
+  }
+}
 
 /** Serializing yields to the event loop after this long. The clock is checked every `STEPS_PER_CHECK` steps. */
 const TURN_MS = 10;
@@ -64,6 +74,7 @@ function* writeSteps(
   value: Exclude<JsonValue, null | boolean | number | bigint | string>,
   at: { readonly indent: number; readonly level: number; readonly depth: number },
 ): Generator<void> {
+  if (value instanceof JsonText) return sink.add(value.text);
   const { indent, level, depth } = at;
   const inner = indent === 0 ? "" : `\n${" ".repeat(indent * (level + 1))}`;
   const outer = indent === 0 ? "" : `\n${" ".repeat(indent * level)}`;
@@ -134,10 +145,13 @@ export class TextPieces {
 }
 
 /** A lazy `Array.map`: each result is computed during iteration, so the results need not all be in memory at once. */
-export function mapEach<From, To>(items: readonly From[], map: (item: From) => To): Iterable<To> {
+export function mapEach<From, To>(
+  items: readonly From[],
+  map: (item: From, nth: number) => To,
+): Iterable<To> {
   return {
     *[Symbol.iterator]() {
-      for (const item of items) yield map(item);
+      for (const [nth, item] of items.entries()) yield map(item, nth);
     },
   };
 }

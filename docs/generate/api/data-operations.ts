@@ -121,7 +121,7 @@ const SESSION = {
   ),
   sequence: integer("The write's number in its session, from 1. Use a higher number for each new write."),
 };
-const LEVEL = "The [read consistency](../sql.md). The default is `linearizable`.";
+const LEVEL = "The [read consistency](../http.md#read-consistency). The default is `linearizable`.";
 const SQL_LEVEL = {
   level: oneOf(`${LEVEL} \`auto\` means \`weak\`.`, [...READ_LEVELS, "auto"]),
   freshness: text("For rqlite's clients. Any value turns the level `none` into `weak`."),
@@ -149,6 +149,34 @@ const ONLY = {
   only: oneOf("Loads only the SQL tables, or only the etcd keys. The default is `all`.", PARTS),
 };
 const DATABASE: Content = { "application/octet-stream": bytes("A SQLite file, which may be gzipped.") };
+
+const BATON = optional(nullable(text("The baton of the last response, or null to open a connection.")));
+const PIPELINE = {
+  role: "reader",
+  parameters: {
+    timeout: text(
+      "The time limit for each statement, as a duration. The default is the setting `query-timeout-ms` or `request-timeout-ms`. For a schema change, and for a transaction's first statement, it is `request-timeout-max-ms`.",
+    ),
+    ...SQL_LEVEL,
+    ...SESSION,
+  },
+  body: json(
+    shape("", {
+      baton: BATON,
+      requests: list("Hrana's requests, in the order in which they run.", { type: "object" }),
+    }),
+  ),
+  response: json(
+    shape("", {
+      baton: nullable(text("The connection's state, for the next request. Null once it is closed.")),
+      base_url: nullable(text("Always null.")),
+      results: list(
+        "One result for each request. An error also has a `trivet_code` from [Error codes](errors.md).",
+        { type: "object" },
+      ),
+    }),
+  ),
+} as const;
 
 export const SQL_OPERATIONS: readonly Operation[] = [
   {
@@ -216,44 +244,42 @@ export const SQL_OPERATIONS: readonly Operation[] = [
     response: json(shape("", { session: integer("The session's id.") })),
   },
   {
-    route: "POST /v2/pipeline",
-    role: "reader",
-    id: "pipeline",
+    ...PIPELINE,
+    route: "POST /v3/pipeline",
+    id: "pipeline3",
     description:
-      "Serves libSQL's drivers, with version 2 of [Hrana over HTTP](https://github.com/tursodatabase/libsql/blob/main/docs/HTTP_V2_SPEC.md). A [transaction](../sql.md#transactions) can span requests, and each request may go to any node. A statement that writes needs the role `writer`. The request `describe` is not supported.",
-    parameters: {
-      timeout: text(
-        "The time limit for each statement, as a duration. The default is the setting `query-timeout-ms` or `request-timeout-ms`. For a schema change, and for a transaction's first statement, it is `request-timeout-max-ms`.",
-      ),
-    },
-    body: json(
-      shape("", {
-        baton: optional(nullable(text("The baton of the last response, or null to open a connection."))),
-        requests: list("Hrana's requests, in the order in which they run.", { type: "object" }),
-      }),
-    ),
-    response: json(
-      shape("", {
-        baton: nullable(text("The connection's state, for the next request. Null once it is closed.")),
-        base_url: nullable(text("Always null.")),
-        results: list(
-          "One result for each request. An error also has a `trivet_code` from [Error codes](errors.md).",
-          { type: "object" },
-        ),
-      }),
-    ),
+      "Serves libSQL's drivers, with version 3 of [Hrana](https://github.com/tursodatabase/libsql/blob/main/docs/HRANA_3_SPEC.md) over HTTP, in JSON. A [transaction](../sql.md#transactions) can span requests, and each request may go to any node. A statement that writes needs the role `writer`. A session covers the writes outside a transaction, and each of them uses the next sequence number.",
     example: [
-      `curl 127.0.0.1:4001/v2/pipeline -d '{"requests": [{"type": "execute", "stmt": {"sql": "SELECT 250 AS cents"}}, {"type": "close"}]}'`,
+      `curl 127.0.0.1:4001/v3/pipeline -d '{"requests": [{"type": "execute", "stmt": {"sql": "SELECT 250 AS cents"}}, {"type": "close"}]}'`,
       '{"baton":null,"base_url":null,"results":[{"type":"ok","response":{"type":"execute","result":{"cols":[{"name":"cents","decltype":null}],"rows":[[{"type":"integer","value":"250"}]],"affected_row_count":0,"last_insert_rowid":null}}},{"type":"ok","response":{"type":"close"}}]}',
     ],
   },
   {
-    route: "GET /v2",
-    role: "reader",
-    id: "probeHrana",
-    description: "Tells a libSQL driver that version 2 of Hrana is supported.",
-    response: json(shape("An empty object.", {})),
+    ...PIPELINE,
+    route: "POST /v2/pipeline",
+    id: "pipeline",
+    description: "The same as `POST /v3/pipeline`, for drivers of version 2.",
   },
+  {
+    route: "POST /v3/cursor",
+    role: "reader",
+    id: "cursor",
+    description: "Runs one batch of Hrana, and responds with a line for each row.",
+    parameters: PIPELINE.parameters,
+    body: json(shape("", { baton: BATON, batch: { type: "object" } })),
+    response: {
+      "application/x-ndjson": map("The next baton on the first line, and then Hrana's cursor entries.", {}),
+    },
+  },
+  ...[2, 3].map(
+    (version): Operation => ({
+      route: `GET /v${version}`,
+      role: "reader",
+      id: version === 2 ? "probeHrana" : `probeHrana${version}`,
+      description: `Tells a libSQL driver that version ${version} of Hrana is supported.`,
+      response: json(shape("An empty object.", {})),
+    }),
+  ),
   {
     route: "GET /db/backup",
     role: "reader",

@@ -19,7 +19,7 @@ export const GROUPS: readonly (readonly [
 ])[] = [
   [
     "SQL",
-    "The routes under `/v2` are compatible with libSQL. The others are compatible with rqlite, whose parameters `qualify_columns`, `raft_index`, `vtypes` and `errors=v2` are rejected. [SQL and HTTP](../sql.md) is the guide.",
+    "The routes under `/v2` and `/v3` are compatible with libSQL. The others are compatible with rqlite, whose parameters `qualify_columns`, `raft_index`, `vtypes` and `errors=v2` are rejected. [SQL](../sql.md) and [SQL over HTTP](../http.md) are the guides.",
     SQL_OPERATIONS,
   ],
   [

@@ -38,7 +38,9 @@ export const ERROR = named(
     code: text("A stable code for programs. [Error codes](errors.md) lists them."),
     error: text("A message for a person, which may change between releases."),
     message: optional(
-      text("The same as `error`. Only `POST /v2/pipeline` has it, because libSQL's drivers read this field."),
+      text(
+        "The same as `error`. Only the routes of Hrana have it, because libSQL's drivers read this field.",
+      ),
     ),
   }),
 );

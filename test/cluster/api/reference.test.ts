@@ -160,8 +160,13 @@ t.test("SQL, objects and the stream", async () => {
   await call("POST /db/query", { body: read });
   await call("POST /db/query?associative&blob_array&level=weak", { body: read });
   await call("GET /db/query?q=SELECT+1");
-  await call("GET /v2");
-  await call("POST /v2/pipeline", { body: '{"requests": [{"type": "sequence", "sql": "SELECT 1"}]}' });
+  for (const version of ["v2", "v3"]) {
+    await call(`GET /${version}`);
+    await call(`POST /${version}/pipeline`, {
+      body: '{"requests": [{"type": "sequence", "sql": "SELECT 1"}]}',
+    });
+  }
+  await call("POST /v3/cursor", { body: '{"batch": {"steps": [{"stmt": {"sql": "SELECT 1"}}]}}' });
 
   await call("PUT /objects/till/-/till-4?revision=0", { body: Buffer.from("new") });
   await call("PUT /objects/till/-/till-4?revision=0", { body: Buffer.from("new"), status: 412 });

@@ -9,6 +9,7 @@ import { encode } from "cbor-x";
 import { t } from "tap";
 import { HranaSession } from "../../harness/clients/hrana-session.ts";
 import { operate } from "../../harness/key-cluster.ts";
+import { parameter, SEED } from "../../harness/parameter.ts";
 import { NPM_PACKAGES, pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
@@ -30,12 +31,16 @@ const proxy = createServer((incoming, outgoing) => {
   );
   incoming.pipe(forwarded.on("error", () => outgoing.destroy()));
 });
+// A program cannot see its idle connection close while it waits for drizzle-kit.
+proxy.keepAliveTimeout = 0;
 await once(proxy.listen(0, "127.0.0.1"), "listening");
 t.teardown(() => proxy.close());
 
 const env = {
   ...process.env,
   URL: `http://127.0.0.1:${(proxy.address() as AddressInfo).port}`,
+  SEED: String(SEED),
+  ROUNDS: String(parameter("ROUNDS", 25)),
   WRITER: await operate(leader, "token", "create", "till", "--role", "writer"),
   READER: await operate(leader, "token", "create", "report", "--role", "reader"),
 };
@@ -54,11 +59,44 @@ const cwd = join(cluster.directory, "drivers");
 await cp(projectPath("test/cluster/sql/drivers"), cwd, { recursive: true });
 await symlink(pathOf(NPM_PACKAGES), join(cwd, "node_modules"));
 
-for (const name of ["drizzle", "libsql", "kysely", "knex", "prisma"])
+for (const name of ["drizzle", "libsql", "libsql-core", "kysely", "knex", "prisma", "differential"])
   await t.test(name, async (t) => {
     const { stdout } = await run(process.execPath, [`${name}.mjs`], { cwd, env, timeout: 2 * DEADLINE_MS });
     t.match(stdout, /passed\n$/);
   });
+
+await t.test(
+  "a BLOB has no padding, and a column has its declared type, as libSQL's Go driver needs",
+  async (t) => {
+    const run = async (stmt: object): Promise<unknown> => {
+      const body = JSON.stringify({ requests: [{ type: "execute", stmt }] });
+      return leader.post("/v2/pipeline", body, { authorization: `Bearer ${env.WRITER}` });
+    };
+    await run({ sql: "CREATE TABLE photo (at DATETIME, photo BLOB)" });
+    const sql = "INSERT INTO photo VALUES ('2027-01-04 10:30:00', ?) RETURNING *";
+    const text = JSON.stringify(await run({ sql, args: [{ type: "blob", base64: "YWI=" }] }));
+    t.match(text, '"cols":[{"name":"at","decltype":"DATETIME"},{"name":"photo","decltype":"BLOB"}]');
+    t.match(text, '{"type":"blob","base64":"YWI"}');
+    t.match(await run({ sql, args: [{ type: "blob", base64: "YW*I" }] }), { status: 400, error: /base64/ });
+  },
+);
+
+await t.test(
+  "a write that is sent again is applied once, and its rows keep their declared types",
+  async (t) => {
+    const headers = { authorization: `Bearer ${env.WRITER}` };
+    const [, session] =
+      /"session":(\d+)/.exec(JSON.stringify(await leader.post("/db/session", "", headers))) ?? [];
+    const sql = "INSERT INTO photo (at) VALUES (random()) RETURNING at";
+    const body = JSON.stringify({ requests: [{ type: "execute", stmt: { sql } }] });
+    const columnsAndRows = new Set<string | undefined>();
+    for (const agent of cluster.agents) {
+      const response = await agent.post(`/v3/pipeline?session=${session}&sequence=1`, body, headers);
+      columnsAndRows.add(/"cols".*"affected_row_count":1/.exec(JSON.stringify(response))?.[0]);
+    }
+    t.match([...columnsAndRows], { length: 1, 0: /"decltype":"DATETIME"/ });
+  },
+);
 
 await t.test("a baton gives a reader no rights", async (t) => {
   const as = (token: string) =>

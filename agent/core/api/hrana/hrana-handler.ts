@@ -1,19 +1,28 @@
 import { randomUUID } from "node:crypto";
-import { type JsonValue, TextPieces, writeJsonInTurns } from "../../../platform/encoding/write-json.ts";
+import { nextTurn } from "../../../platform/clock.ts";
+import {
+  type JsonValue,
+  TextPieces,
+  writeJson,
+  writeJsonInTurns,
+} from "../../../platform/encoding/write-json.ts";
 import { SqlConnection } from "../../datastore/connection/sql-connection.ts";
 import { ParseQueue } from "../../replica/parse-queue.ts";
 import { type ApiRequest, readBody } from "../http/api-request.ts";
 import { type ApiResponse, jsonText } from "../http/api-response.ts";
 import { parseTimeoutMs, type RouteContext } from "../routes/route-context.ts";
-import { decodeUtf8 } from "../routes/sql-handler.ts";
-import { parsePipeline } from "./hrana-requests.ts";
+import { decodeUtf8, parseLevel } from "../routes/sql-handler.ts";
+import { NDJSON_HEADERS } from "../routes/watch-handler.ts";
+import { CURSOR, PIPELINE, parseBody, refuseLostPragma } from "./hrana-requests.ts";
+import { type EncodedStep, encodeCursorEntries } from "./hrana-results.ts";
 import { HranaStream } from "./hrana-stream.ts";
 
 /** The rows of a batch's results are nested this deep in the response. Encoding can pause after each row. */
 const ROWS_DEPTH = 8;
+const LINES_PER_TURN = 1_000;
 const SMALL_BYTES_MAX = 16 * 1024;
 
-/** Serves `POST /v2/pipeline`: Hrana over HTTP, the protocol of libSQL's drivers. */
+/** Serves Hrana over HTTP, the protocol of libSQL's drivers. */
 export class HranaHandler {
   readonly #api: RouteContext;
   readonly #parseQueue: ParseQueue;
@@ -25,33 +34,67 @@ export class HranaHandler {
     this.#parseQueue = new ParseQueue(api.clock);
   }
 
-  handle(request: ApiRequest): Promise<ApiResponse> {
-    const { budget, limits, unsent, clock } = this.#api;
-    const { incoming, outgoing } = request;
+  pipeline(request: ApiRequest): Promise<ApiResponse> {
+    return this.#respond(request, async (body, text) => {
+      const { baton, requests } = parseBody(PIPELINE, body);
+      refuseLostPragma(requests);
+      const results: JsonValue[] = [];
+      const next = await this.#inStream(request, baton, async (stream) => {
+        for (const each of requests) if (!request.outgoing.destroyed) results.push(await stream.handle(each));
+      });
+      const options = { indent: 0, depth: ROWS_DEPTH, clock: this.#api.clock };
+      await writeJsonInTurns(text, { baton: next, base_url: null, results }, options);
+    });
+  }
+
+  /** A cursor is a batch whose response has one line for each row. The baton comes first, so the response begins once all steps have run. */
+  async cursor(request: ApiRequest): Promise<ApiResponse> {
+    const response = await this.#respond(request, async (body, text) => {
+      const { baton, batch } = parseBody(CURSOR, body);
+      let steps: readonly EncodedStep[] = [];
+      const next = await this.#inStream(request, baton, async (stream) => {
+        steps = await stream.runBatch(batch.steps);
+      });
+      text.add(`${writeJson({ baton: next, base_url: null })}\n`);
+      let lines = 0;
+      for (const entry of encodeCursorEntries(steps)) {
+        text.add(`${writeJson(entry)}\n`);
+        if (++lines % LINES_PER_TURN === 0) await nextTurn(this.#api.clock);
+      }
+    });
+    return { ...response, headers: NDJSON_HEADERS };
+  }
+
+  #respond(
+    request: ApiRequest,
+    write: (body: string, text: TextPieces) => Promise<void>,
+  ): Promise<ApiResponse> {
+    const { budget, limits, unsent } = this.#api;
     return budget.run(async (claim) => {
       // Check only at the start. Once a commit has run, its client must get the response.
       unsent.assertCapacityForRead();
-      const { baton, requests } = parsePipeline(
-        decodeUtf8(await readBody(incoming, limits.bodyBytesMax, claim)),
-      );
-      const stream = new HranaStream(
-        baton ?? null,
-        (state) => new SqlConnection(this.#optionsFor(request), state),
-      );
-      const results: JsonValue[] = [];
-      for (const each of requests) if (!outgoing.destroyed) results.push(await stream.handle(each));
-      request.sql = stream.texts.join("; ");
-      // The client will never get the baton, so its transaction would only hold up the others.
-      if (outgoing.destroyed) stream.close();
       const text = new TextPieces();
-      await writeJsonInTurns(
-        text,
-        { baton: stream.baton, base_url: null, results },
-        { indent: 0, depth: ROWS_DEPTH, clock },
-      );
+      await write(decodeUtf8(await readBody(request.incoming, limits.bodyBytesMax, claim)), text);
       // Most responses are a single piece, which is cheaper to send as such.
       return jsonText(text.bytes < SMALL_BYTES_MAX ? (text.take() ?? "") : text);
     });
+  }
+
+  /** Calls `use` with the stream of `baton`, and resolves with the next baton. */
+  async #inStream(
+    request: ApiRequest,
+    baton: string | null | undefined,
+    use: (stream: HranaStream) => Promise<void>,
+  ): Promise<string | null> {
+    const stream = new HranaStream(
+      baton ?? null,
+      (state) => new SqlConnection(this.#optionsFor(request), state),
+    );
+    await use(stream);
+    request.sql = stream.texts.join("; ");
+    // The client will never get the baton, so its transaction would only hold up the others.
+    if (request.outgoing.destroyed) stream.close();
+    return stream.baton;
   }
 
   #optionsFor({
@@ -76,6 +119,8 @@ export class HranaHandler {
       queryTimeoutMs: parseTimeoutMs(parameters, limits, "queryTimeoutMs"),
       writeTimeoutMs: parseTimeoutMs(parameters, limits, "requestTimeoutMs"),
       longTimeoutMs: parseTimeoutMs(parameters, limits, "requestTimeoutMsMax"),
+      level: parseLevel(parameters),
+      session: parameters.session(),
     };
   }
 }

@@ -1,10 +1,12 @@
 import * as v from "valibot";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { RUN_STATEMENTS_MAX } from "../../datastore/connection/sql-connection.ts";
+import { isShortSql } from "../../replica/parse-queue.ts";
 import { STATEMENTS_MAX } from "../../store/data/limits.ts";
 import type { SqlParameter } from "../../store/data/types.ts";
+import { checkStatement } from "../../store/sql/sql-check.ts";
 
-/** The requests of Hrana over HTTP, version 2 (docs/HTTP_V2_SPEC.md in libSQL), plus the two ways of version 3 to ask for autocommit. */
+/** The requests of Hrana 3 over HTTP, in JSON (docs/HRANA_3_SPEC.md in libSQL). Those of version 2 are a subset. */
 
 const INTEGER = v.pipe(
   v.string(),
@@ -13,18 +15,29 @@ const INTEGER = v.pipe(
   v.check((value) => BigInt.asIntN(64, value) === value, "Expected a 64-bit integer"),
 );
 
+const BLOB = v.pipe(
+  v.string(),
+  v.rawTransform(({ dataset, addIssue, NEVER }) => {
+    try {
+      return Uint8Array.fromBase64(dataset.value);
+    } catch {
+      addIssue({ message: "Expected base64" });
+      return NEVER;
+    }
+  }),
+);
+
 const VALUE = v.pipe(
   v.variant("type", [
     v.object({ type: v.literal("null") }),
     v.object({ type: v.literal("integer"), value: INTEGER }),
     v.object({ type: v.literal("float"), value: v.pipe(v.number(), v.finite()) }),
     v.object({ type: v.literal("text"), value: v.string() }),
-    v.object({ type: v.literal("blob"), base64: v.string() }),
+    v.object({ type: v.literal("blob"), base64: BLOB }),
   ]),
   v.transform((given): SqlParameter => {
     if (given.type === "null") return null;
-    // Copy the bytes, because a small buffer shares its memory with others, and all of that would be sent to the store's thread.
-    if (given.type === "blob") return new Uint8Array(Buffer.from(given.base64, "base64"));
+    if (given.type === "blob") return given.base64;
     return given.type === "float" ? [given.value] : given.value;
   }),
 );
@@ -54,37 +67,59 @@ const CONDITION: v.GenericSchema<Condition> = v.variant("type", [
 
 const STEP = v.object({ condition: v.nullish(CONDITION), stmt: STATEMENT });
 
+const BATCH = v.object({
+  steps: v.pipe(
+    v.array(STEP),
+    v.maxLength(RUN_STATEMENTS_MAX, `A batch exceeds the limit of ${STATEMENTS_MAX} statements`),
+  ),
+});
+
 const REQUEST = v.variant("type", [
   v.object({ type: v.literal("execute"), stmt: STATEMENT }),
-  v.object({
-    type: v.literal("batch"),
-    batch: v.object({
-      steps: v.pipe(
-        v.array(STEP),
-        v.maxLength(RUN_STATEMENTS_MAX, `A batch exceeds the limit of ${STATEMENTS_MAX} statements`),
-      ),
-    }),
-  }),
+  v.object({ type: v.literal("batch"), batch: BATCH }),
   v.object({ type: v.picklist(["sequence", "describe"]), ...SQL }),
   v.object({ type: v.literal("store_sql"), sql_id: ID, sql: v.string() }),
   v.object({ type: v.literal("close_sql"), sql_id: ID }),
   v.object({ type: v.picklist(["close", "get_autocommit"]) }),
 ]);
 
-const PIPELINE = v.object({
+export const PIPELINE = v.object({
   baton: v.nullish(v.string()),
   requests: v.pipe(v.array(REQUEST), v.maxLength(RUN_STATEMENTS_MAX)),
 });
+
+export const CURSOR = v.object({ baton: v.nullish(v.string()), batch: BATCH });
 
 export type HranaStatement = v.InferOutput<typeof STATEMENT>;
 export type HranaStep = v.InferOutput<typeof STEP>;
 export type HranaRequest = v.InferOutput<typeof REQUEST>;
 
-/** Parses the body of `POST /v2/pipeline`. Throws `malformed-json` or `wrong-shape`. */
-export function parsePipeline(text: string): v.InferOutput<typeof PIPELINE> {
-  let parsed: v.SafeParseResult<typeof PIPELINE>;
+/** Throws `wrong-shape` if the requests only set a PRAGMA and close their stream. The client would go on to rely on that PRAGMA. */
+export function refuseLostPragma(requests: readonly HranaRequest[]): void {
+  if (requests.at(-1)?.type !== "close") return;
+  const texts = requests.flatMap((request) => {
+    if (request.type === "batch") return request.batch.steps.map(({ stmt }) => stmt.sql);
+    if (request.type === "execute") return request.stmt.sql;
+    return request.type === "sequence" ? request.sql : [];
+  });
+  const [sql] = texts;
+  if (texts.length !== 1 || !sql || !/^\s*pragma\b/i.test(sql) || !isShortSql([{ sql }])) return;
+  const check = checkStatement(sql);
+  if (!check.ok || !check.isScopedPragma) return;
+  throw new TrivetError(
+    "wrong-shape",
+    "This PRAGMA would have no effect, because the driver closes its connection after it. Send it in one call with the statements that need it.",
+  );
+}
+
+/** Throws `malformed-json` or `wrong-shape`. */
+export function parseBody<Schema extends v.GenericSchema>(
+  schema: Schema,
+  text: string,
+): v.InferOutput<Schema> {
+  let parsed: v.SafeParseResult<Schema>;
   try {
-    parsed = v.safeParse(PIPELINE, JSON.parse(text), { abortEarly: true });
+    parsed = v.safeParse(schema, JSON.parse(text), { abortEarly: true });
   } catch (cause) {
     throw new TrivetError("malformed-json", "The request body is not valid JSON, or is nested too deeply.", {
       cause,

@@ -1,6 +1,10 @@
-import { type JsonValue, mapEach } from "../../../platform/encoding/write-json.ts";
+import { JsonText, type JsonValue, mapEach, writeJson } from "../../../platform/encoding/write-json.ts";
 import { type ErrorCode, errorTraits, parseErrorCode } from "../../../platform/errors.ts";
 import type { SqlValue, StatementResult } from "../../store/data/types.ts";
+import { isReadOnly } from "../../store/sql/sql-check.ts";
+import { COUNTED_VERBS, readSqlShape } from "../../store/sql/sql-shape.ts";
+import type { SqlTokens } from "../../store/sql/sql-tokens.ts";
+import type { HranaStatement } from "./hrana-requests.ts";
 
 /** The codes that drivers know from SQLite. */
 const SQLITE_CODES: Partial<Record<ErrorCode, string>> = {
@@ -28,37 +32,114 @@ export function encodeError(error: { readonly code: string; readonly message: st
   };
 }
 
-/** Encodes Hrana's `StmtResult`. This build of SQLite does not report the declared types of columns. */
+/** Hrana's `StmtResult`. */
+export type EncodedResult = {
+  readonly cols: JsonValue;
+  readonly rows: Iterable<JsonValue>;
+  readonly affected_row_count: number;
+  readonly last_insert_rowid: string | null;
+};
+
+/** How one step of a batch has ended. A step that was skipped has neither. */
+export interface EncodedStep {
+  readonly result: EncodedResult | null;
+  readonly error: JsonValue;
+}
+
 export function encodeResult(
   result: StatementResult,
-  statement: { readonly isWrite: boolean; readonly wantsRows: boolean },
-): JsonValue {
+  sql: string,
+  { want_rows }: HranaStatement,
+): EncodedResult {
   if (result.kind !== "rows") {
     const { rowsAffected = 0, lastInsertId = 0 } = result.kind === "changed" ? result : {};
     return {
       cols: [],
       rows: [],
       affected_row_count: rowsAffected,
-      last_insert_rowid: lastInsertId === 0 ? null : String(lastInsertId),
+      last_insert_rowid: encodeRowid(lastInsertId),
     };
   }
-  const { columns, types, values } = result;
   return {
-    cols: columns.map((name) => ({ name, decltype: null })),
-    rows: statement.wantsRows
-      ? mapEach(values, (row) => row.map((value, column) => encodeValue(value, types[column])))
-      : [],
+    cols: encodeColumns(result),
+    rows: want_rows ? encodeRows(result) : [],
     // RETURNING gives one row for each row that the statement has changed.
-    affected_row_count: statement.isWrite ? values.length : 0,
-    last_insert_rowid: null,
+    affected_row_count: isReturning(sql) ? result.values.length : 0,
+    last_insert_rowid: encodeRowid(result.details?.lastInsertId ?? 0),
   };
 }
 
-/** `type` is that of the value's column, which tells a REAL such as 5.0 from an INTEGER. */
-function encodeValue(value: SqlValue, type: string | undefined): JsonValue {
-  if (value === null) return { type: "null" };
-  if (typeof value === "string") return { type: "text", value };
-  if (value instanceof Uint8Array) return { type: "blob", base64: Buffer.from(value).toString("base64") };
-  const isInteger = typeof value === "bigint" || (Number.isSafeInteger(value) && type !== "real");
-  return isInteger ? { type: "integer", value: String(value) } : { type: "float", value };
+export function isReturning(sql: string): boolean {
+  return /\breturning\b/i.test(sql) && COUNTED_VERBS.has(readSqlShape(sql).verb);
+}
+
+/** Encodes Hrana's `DescribeResult`. `result` is that of `SqlConnection.describe`. */
+export function encodeDescription(result: StatementResult, sql: string): JsonValue {
+  const { tokens, isExplain } = readSqlShape(sql);
+  return {
+    params: listParameters(tokens).map((name) => ({ name })),
+    cols: result.kind === "rows" ? encodeColumns(result) : [],
+    is_explain: isExplain,
+    is_readonly: isReadOnly(sql),
+  };
+}
+
+/** Yields Hrana's `CursorEntry` for each step and each row. */
+export function* encodeCursorEntries(steps: readonly EncodedStep[]): Generator<JsonValue, void> {
+  for (const [step, { result, error }] of steps.entries()) {
+    if (error !== null) yield { type: "step_error", step, error };
+    if (result === null) continue;
+    const { cols, rows, ...counts } = result;
+    yield { type: "step_begin", step, cols };
+    for (const row of rows) yield { type: "row", row };
+    yield { type: "step_end", ...counts };
+  }
+}
+
+type Rows = Extract<StatementResult, { readonly kind: "rows" }>;
+
+function encodeColumns({ columns, details }: Rows): JsonValue {
+  return columns.map((name, column) => ({ name, decltype: details?.declaredTypes[column] ?? null }));
+}
+
+function encodeRowid(rowid: number | bigint): string | null {
+  return rowid === 0 ? null : String(rowid);
+}
+
+/** Each row is written as one string, because an object for each value would take most of a large result's time. */
+function encodeRows({ columns, types, values, details }: Rows): Iterable<JsonValue> {
+  const wholeReals = new Set(details?.wholeReals);
+  return mapEach(values, (row, nth) => {
+    const isReal = (column: number): boolean =>
+      types[column] === "real" || wholeReals.has(nth * columns.length + column);
+    return new JsonText(`[${row.map((value, column) => encodeValue(value, isReal(column)))}]`);
+  });
+}
+
+/** `isReal` tells a REAL such as 5.0 from an INTEGER. */
+function encodeValue(value: SqlValue, isReal: boolean): string {
+  if (value === null) return '{"type":"null"}';
+  if (typeof value === "string") return `{"type":"text","value":${JSON.stringify(value)}}`;
+  // libSQL's server sends no padding, and its Go driver reads a padded value as nil.
+  if (value instanceof Uint8Array)
+    return `{"type":"blob","base64":"${value.toBase64({ omitPadding: true })}"}`;
+  const isInteger = typeof value === "bigint" || (Number.isSafeInteger(value) && !isReal);
+  return isInteger ? `{"type":"integer","value":"${value}"}` : `{"type":"float","value":${writeJson(value)}}`;
+}
+
+/** SQLite's limit (SQLITE_MAX_VARIABLE_NUMBER). */
+const PARAMETERS_MAX = 32_766;
+
+/** Returns the names of a statement's parameters in the order of their numbers, as sqlite3_bind_parameter_name would. */
+function listParameters(tokens: SqlTokens): readonly (string | null)[] {
+  const names: (string | null)[] = [];
+  const seen = new Set<string>();
+  for (let at = 0; at < tokens.length; at++) {
+    const name = tokens.isParameter(at) ? tokens.text(at) : "";
+    if (name === "?") names.push(null);
+    else if (name.startsWith("?")) names[Math.min(Number(name.slice(1)), PARAMETERS_MAX) - 1] ??= name;
+    else if (name !== "" && !seen.has(name)) names.push(name);
+    seen.add(name);
+  }
+  return Array.from(names, (name) => name ?? null);
 }

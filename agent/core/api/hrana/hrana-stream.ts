@@ -2,20 +2,26 @@ import { int, list, struct, text } from "../../../platform/encoding/codec.ts";
 import type { JsonValue } from "../../../platform/encoding/write-json.ts";
 import { parseErrorCode } from "../../../platform/errors.ts";
 import { invariant } from "../../../platform/invariant.ts";
-import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import {
   CONNECTION_STATE,
   type ConnectionState,
   NEW_CONNECTION,
-  type SqlConnection,
-} from "../../datastore/connection/sql-connection.ts";
+} from "../../datastore/connection/connection-state.ts";
+import type { SqlConnection } from "../../datastore/connection/sql-connection.ts";
 import { REQUEST_BYTES_MAX } from "../../store/data/limits.ts";
 import { errorResult } from "../../store/data/statement-error.ts";
 import type { CommandResult, SqlStatement, StatementResult } from "../../store/data/types.ts";
 import { bareName } from "../../store/sql/parse-statements.ts";
-import { COUNTED_VERBS, readSqlShape } from "../../store/sql/sql-shape.ts";
 import type { Condition, HranaRequest, HranaStatement, HranaStep } from "./hrana-requests.ts";
-import { encodeError, encodeResult } from "./hrana-results.ts";
+import {
+  type EncodedResult,
+  type EncodedStep,
+  encodeDescription,
+  encodeError,
+  encodeResult,
+  isReturning,
+} from "./hrana-results.ts";
 
 /** What a baton holds. */
 interface StreamState {
@@ -79,12 +85,17 @@ export class HranaStream {
   async #respond(request: HranaRequest): Promise<Readonly<Record<string, JsonValue>>> {
     switch (request.type) {
       case "execute":
-        return { result: this.#encode(await this.#runOne(this.#statementOf(request.stmt)), request.stmt) };
+        return {
+          result: await this.#encode(await this.#runOne(this.#statementOf(request.stmt)), request.stmt),
+        };
       case "sequence":
         await this.#runOne({ sql: this.#sqlOf(request), parameters: [] });
         return {};
-      case "batch":
-        return { result: await this.#runBatch(request.batch.steps) };
+      case "batch": {
+        const steps = await this.runBatch(request.batch.steps);
+        const results = steps.map(({ result }) => result);
+        return { result: { step_results: results, step_errors: steps.map(({ error }) => error) } };
+      }
       case "store_sql":
         this.#store(request.sql_id, request.sql);
         return {};
@@ -96,19 +107,22 @@ export class HranaStream {
       case "close":
         this.close();
         return {};
-      case "describe":
-        throw wrongRequest("Describing a statement is not supported. Run it instead.");
+      case "describe": {
+        const sql = this.#sqlOf(request);
+        this.#spend([{ sql }]);
+        return { result: encodeDescription(unlessFailed(await this.#connection.describe(sql)), sql) };
+      }
     }
   }
 
   async #runOne(statement: SqlStatement): Promise<StatementResult> {
     const [result] = await this.#run([statement]);
     invariant(result !== undefined, "a statement has no result");
-    if (result.kind === "error") throw new TrivetError(parseErrorCode(result.code), result.message);
-    return result;
+    return unlessFailed(result);
   }
 
-  async #runBatch(steps: readonly HranaStep[]): Promise<JsonValue> {
+  /** Throws `wrong-shape` before any step has run. */
+  async runBatch(steps: readonly HranaStep[]): Promise<readonly EncodedStep[]> {
     const statements = steps.map(({ stmt }) => this.#statementOf(stmt));
     /** Has no element for a step that was skipped. */
     const outcomes: (StatementResult | undefined)[] = [];
@@ -122,32 +136,43 @@ export class HranaStream {
       for (const [nth, result] of results.entries()) outcomes[at + nth] = result;
       at = end;
     }
-    const encode = ({ stmt }: HranaStep, nth: number): JsonValue => {
-      const result = outcomes[nth];
-      return result === undefined || result.kind === "error" ? null : this.#encode(result, stmt);
-    };
-    const errors = steps
-      .map((_, nth) => outcomes[nth])
-      .map((result) => (result?.kind === "error" ? encodeError(result) : null));
-    return { step_results: steps.map(encode), step_errors: errors };
+    const encoded: EncodedStep[] = [];
+    for (const [nth, { stmt }] of steps.entries()) {
+      const outcome = outcomes[nth];
+      if (outcome?.kind === "error") encoded.push({ result: null, error: encodeError(outcome) });
+      else encoded.push({ result: outcome ? await this.#encode(outcome, stmt) : null, error: null });
+    }
+    return encoded;
   }
 
   async #run(statements: readonly SqlStatement[]): Promise<CommandResult> {
-    // A short request can name a long stored text any number of times.
-    const length = statements.reduce((sum, { sql }) => sum + sql.length, this.#length);
-    if (length > SQL_LENGTH_MAX) {
-      const message = `The request's SQL exceeds the limit of ${SQL_LENGTH_MAX} characters. Send several requests.`;
-      return [errorResult("too-large", message)];
+    try {
+      this.#spend(statements);
+    } catch (error) {
+      return [errorResult("too-large", messageOf(error))];
     }
-    this.#length = length;
     for (const { sql } of statements) this.texts.push(sql);
     return this.#connection.run(statements);
   }
 
-  #encode(result: StatementResult, stmt: HranaStatement): JsonValue {
+  /** A short request can name a long stored text any number of times. Throws `too-large`. */
+  #spend(statements: readonly Pick<SqlStatement, "sql">[]): void {
+    const length = statements.reduce((sum, { sql }) => sum + sql.length, this.#length);
+    if (length > SQL_LENGTH_MAX) {
+      const message = `The request's SQL exceeds the limit of ${SQL_LENGTH_MAX} characters. Send several requests.`;
+      throw new TrivetError("too-large", message);
+    }
+    this.#length = length;
+  }
+
+  async #encode(result: StatementResult, stmt: HranaStatement): Promise<EncodedResult> {
     const sql = this.#sqlOf(stmt);
-    const isWrite = /\breturning\b/i.test(sql) && COUNTED_VERBS.has(readSqlShape(sql).verb);
-    return encodeResult(result, { isWrite, wantsRows: stmt.want_rows });
+    if (result.kind !== "rows" || result.details !== undefined || !isReturning(sql))
+      return encodeResult(result, sql, stmt);
+    // The response was lost, and this is the session's copy. Without the declared types, a driver would misread its values.
+    const described = await this.#connection.describe(sql);
+    const details = described.kind === "rows" ? described.details : undefined;
+    return encodeResult({ ...result, details }, sql, stmt);
   }
 
   #holds(condition: Condition, outcomes: readonly (StatementResult | undefined)[]): boolean {
@@ -197,6 +222,11 @@ export class HranaStream {
 /** True if the step at index `at` runs exactly if the one before it has succeeded. */
 function followsSuccess(step: HranaStep | undefined, at: number): boolean {
   return step?.condition?.type === "ok" && step.condition.step === at - 1;
+}
+
+function unlessFailed(result: StatementResult): StatementResult {
+  if (result.kind === "error") throw new TrivetError(parseErrorCode(result.code), result.message);
+  return result;
 }
 
 function parseBaton(baton: string): StreamState {

@@ -62,8 +62,8 @@ export function asProblemEvent({ body }: ErrorResponse): ErrorResponse {
   return { status: 200, headers: EVENTS_HEADERS, body: `${RETRY_FIELD}event: problem\ndata: ${body}\n` };
 }
 
-/** The route of Hrana, the protocol of libSQL's drivers. */
-export const PIPELINE_PATH = "/v2/pipeline";
+/** Matches the routes of Hrana, the protocol of libSQL's drivers. */
+export const HRANA_PATHS = /^\/v[23]\//;
 
 /** Adapts an error for libSQL's drivers, which show its text only if the content type is exactly this one and the field is `message`. */
 export function asHranaError({ status, headers, body }: ErrorResponse): ErrorResponse {

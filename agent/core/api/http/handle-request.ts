@@ -10,7 +10,7 @@ import {
   asHranaError,
   asProblemEvent,
   errorResponse,
-  PIPELINE_PATH,
+  HRANA_PATHS,
 } from "./api-response.ts";
 import type { Authorizer, createRequestGuard } from "./authorizer.ts";
 import { listenerKind } from "./extra-listeners.ts";
@@ -45,7 +45,7 @@ export async function handleRequest(
   } catch (error) {
     const failure = errorResponse(error, parts.logger);
     const isEventSource = /^\/stream(?:\?|$)/.test(incoming.url ?? "") && acceptsEvents(incoming.headers);
-    if (incoming.url?.startsWith(PIPELINE_PATH)) response = asHranaError(failure);
+    if (HRANA_PATHS.test(incoming.url ?? "")) response = asHranaError(failure);
     else response = failure.status === 503 && isEventSource ? asProblemEvent(failure) : failure;
   }
   return sendResponse(outgoing, isShared ? shareWith(origin, response) : response, parts);

@@ -127,7 +127,7 @@ function parseDbTimeoutMs(parameters: QueryString): number {
 }
 
 /** Parses the read consistency level. The default is linearizable, whereas rqlite's default is weak. */
-function parseLevel(parameters: QueryString): ReadLevel {
+export function parseLevel(parameters: QueryString): ReadLevel {
   const level = parameters.choice("level", [...READ_LEVELS, "auto"], "linearizable");
   // A weak read goes to the leader, so it satisfies any `freshness` bound.
   const isWeak = level === "auto" || (level === "none" && parameters.text("freshness") !== undefined);

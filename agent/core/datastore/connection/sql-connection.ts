@@ -1,22 +1,24 @@
-import { bool, list, nullable, oneOf, struct, text } from "../../../platform/encoding/codec.ts";
+import { errorTraits } from "../../../platform/errors.ts";
+import { count } from "../../../platform/text/count.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { ParseQueue } from "../../replica/parse-queue.ts";
-import { TICKET, type Ticket } from "../../replica/transaction-request.ts";
+import type { Ticket } from "../../replica/transaction-request.ts";
 import { QUERY_RESULT_LIMITS, STATEMENTS_MAX } from "../../store/data/limits.ts";
 import { rowBytes } from "../../store/data/result-budget.ts";
 import { errorResult } from "../../store/data/statement-error.ts";
 import {
   type CommandResult,
   NOTHING_CHANGED,
+  type SessionGuard,
   type SqlStatement,
   type StatementResult,
 } from "../../store/data/types.ts";
+import { describeSql } from "../../store/sql/describe-sql.ts";
 import { formatStatements } from "../../store/sql/parse-statements.ts";
 import {
   isOnByDefault,
   parseScopedPragma,
   readPragmaQuery,
-  SCOPED_PRAGMAS,
   singleRow,
 } from "../../store/sql/pragma-check.ts";
 import { joinResults, splitString } from "../../store/sql/split-strings.ts";
@@ -28,45 +30,16 @@ import {
   type SavepointControl,
   savepointSql,
 } from "../../store/sql/transaction-sql.ts";
-import type { SqlService } from "../sql-service.ts";
-
-/** Everything that a connection remembers between requests. The client keeps it, and may forge it. So it holds no SQL and no rights. */
-export interface ConnectionState {
-  /** The scoped PRAGMAs that do not have their default value. */
-  readonly pragmas: readonly string[];
-  readonly transaction: TransactionState | null;
-}
-
-interface TransactionState {
-  /** Null until the first statement. BEGIN alone does not reach the leader, and holds up nobody. */
-  ticket: Ticket | null;
-  readonly isReadOnly: boolean;
-  /** True if it began with SAVEPOINT. Releasing that savepoint commits it. */
-  readonly isImplicit: boolean;
-  /** The names of the open savepoints, the outermost first. */
-  savepoints: readonly string[];
-  hasWritten: boolean;
-  isMigration: boolean;
-  /** Why it was rolled back, or null. Statements then fail until the client ends it, since they would otherwise commit one by one. */
-  failure: string | null;
-}
-
-export const NEW_CONNECTION: ConnectionState = { pragmas: [], transaction: null };
-
-export const CONNECTION_STATE = struct<ConnectionState>({
-  pragmas: list(oneOf(SCOPED_PRAGMAS)),
-  transaction: nullable(
-    struct<TransactionState>({
-      ticket: nullable(TICKET),
-      isReadOnly: bool,
-      isImplicit: bool,
-      savepoints: list(text),
-      hasWritten: bool,
-      isMigration: bool,
-      failure: nullable(text),
-    }),
-  ),
-});
+import type { ReadLevel, SqlService } from "../sql-service.ts";
+import { changeColumn, parseColumnChange } from "./change-column.ts";
+import { CommitGroup } from "./commit-group.ts";
+import {
+  type ConnectionState,
+  type Counters,
+  NEW_CONNECTION,
+  type TransactionState,
+} from "./connection-state.ts";
+import { countAfter, restoreColumnNames, withCounters } from "./counters.ts";
 
 interface SqlConnectionOptions {
   readonly sql: SqlService;
@@ -82,6 +55,10 @@ interface SqlConnectionOptions {
   readonly writeTimeoutMs: number;
   /** The timeout of a migration, and of a transaction's wait for its turn. */
   readonly longTimeoutMs: number;
+  /** For reads outside a transaction. The default is `linearizable`. */
+  readonly level?: ReadLevel;
+  /** Makes the same call safe to repeat. Each write outside a transaction uses the next sequence number, starting with this one. */
+  readonly session?: SessionGuard | null;
 }
 
 /** A single statement. */
@@ -89,8 +66,6 @@ interface Piece {
   readonly statement: SqlStatement;
   readonly check: SqlCheck;
   readonly control: Control | null;
-  /** The position of the string that it came from. */
-  readonly string: number;
 }
 
 /** A batch may have a few statements around those of its transaction. */
@@ -107,46 +82,65 @@ export class SqlConnection {
   readonly #options: SqlConnectionOptions;
   /** The size of the rows that this object has returned, which the caller holds until it responds. */
   #resultBytes = 0;
+  /** The number of writes that this object has sent outside a transaction. */
+  #writes = 0;
   #pragmas: readonly string[];
   #transaction: TransactionState | null;
+  #counters: Counters | undefined;
+  #hasFailedCommit: boolean;
 
-  constructor(options: SqlConnectionOptions, { pragmas, transaction }: ConnectionState = NEW_CONNECTION) {
+  constructor(options: SqlConnectionOptions, state: ConnectionState = NEW_CONNECTION) {
     this.#options = options;
-    this.#pragmas = [...new Set(pragmas)];
-    this.#transaction = transaction && { ...transaction };
+    this.#pragmas = [...new Set(state.pragmas)];
+    this.#transaction = state.transaction && { ...state.transaction };
+    this.#counters = state.counters;
+    this.#hasFailedCommit = state.hasFailedCommit === true;
   }
 
   get state(): ConnectionState {
-    return { pragmas: this.#pragmas, transaction: this.#transaction && { ...this.#transaction } };
+    return {
+      pragmas: this.#pragmas,
+      transaction: this.#transaction && { ...this.#transaction },
+      counters: this.#counters,
+      hasFailedCommit: this.#hasFailedCommit,
+    };
   }
 
   /**
-   * Runs strings of SQL in order until one fails, and resolves with a result for each that has run. Errors are results, too, and have the
-   * codes of `SqlService`. If a string holds several statements outside a transaction, its writes are atomic.
+   * Runs strings of SQL in order until a statement fails, and resolves with a result for each string that has run. Errors are results, too,
+   * and have the codes of `SqlService`. Outside a transaction, the statements before an error stay applied, but see `CommitGroup`.
    */
   async run(strings: readonly SqlStatement[]): Promise<CommandResult> {
     await this.#options.parseQueue.wait(strings);
     const split = strings.map(splitString);
     if (split.flat().length > RUN_STATEMENTS_MAX) return asResults(tooManyStatements());
-    const pieces = split.flatMap((statements, string) =>
-      statements.map((statement) => ({
-        statement,
-        string,
-        check: checkStatement(statement.sql),
-        control: parseControl(statement.sql),
-      })),
-    );
+    const pieces = split.flat().map(toPiece);
     const results: StatementResult[] = [];
     for (
       let next = pieces[0];
       next !== undefined && results.at(-1)?.kind !== "error";
       next = pieces[results.length]
     ) {
-      const some = await this.#runSome(next, pieces, results.length).catch(asResults);
-      for (const result of some) this.#resultBytes += rowBytes(result);
-      results.push(...some);
+      for (const result of await this.#runSome(next, pieces, results.length).catch(asResults)) {
+        const { check } = pieces[results.length] ?? next;
+        this.#counters = countAfter(this.#counters, check, result);
+        this.#resultBytes += rowBytes(result);
+        results.push(restoreColumnNames(result));
+      }
     }
     return joinResults(split, results);
+  }
+
+  /** Resolves with the columns that a statement would return, as a result without rows, or with the error that compiling it gives. */
+  async describe(sql: string): Promise<StatementResult> {
+    await this.#options.parseQueue.wait([{ sql }]);
+    const check = checkStatement(sql);
+    // A statement that is refused gets its error when it runs.
+    if (!check.ok || parseScopedPragma(sql) !== null || parseColumnChange(sql) !== null)
+      return NOTHING_CHANGED;
+    if (check.result !== null) return check.result;
+    const [result = NOTHING_CHANGED] = await this.run([{ sql: describeSql(sql), parameters: [] }]);
+    return result;
   }
 
   /** Rolls back the open transaction, if there is one. */
@@ -159,17 +153,22 @@ export class SqlConnection {
   /** Runs `first`, which is at index `from`, with as many of the following pieces as can share a request. Returns at least one result. */
   async #runSome(first: Piece, pieces: readonly Piece[], from: number): Promise<CommandResult> {
     const transaction = this.#transaction;
+    const followsFailedCommit = this.#hasFailedCommit;
+    this.#hasFailedCommit = false;
+    // A failed COMMIT has ended its transaction. Drivers then roll back, and a second error would hide the first.
+    if (followsFailedCommit && first.control?.kind === "rollback") return [NOTHING_CHANGED];
     if (first.control !== null) return [await this.#control(first.control)];
     const local = this.#runLocally(first);
     if (local !== null) return [local];
     if (this.#resultBytes > QUERY_RESULT_LIMITS.bytes) throw tooManyResults();
-    let end = from + 1;
-    const mayJoin = (piece: Piece | undefined): boolean =>
-      piece?.control === null &&
-      (transaction === null ? piece.string === first.string : !isIgnoredInTransaction(piece));
-    while (mayJoin(pieces[end])) end++;
-    const group = pieces.slice(from, end);
-    return transaction === null ? this.#runAlone(group) : this.#runWithin(transaction, group);
+    const change = parseColumnChange(first.statement.sql);
+    if (change !== null) return [await changeColumn(this, change)];
+    if (transaction !== null) return this.#runWithin(transaction, takeWhile(pieces, from, mayShareStep));
+    if (!isWrite(first.check)) return this.#query(first);
+    const group = new CommitGroup(first.statement.sql, this.#pragmas.includes("foreign_keys"));
+    const grouped = takeWhile(pieces, from, ({ statement }) => group.add(statement.sql));
+    const lastWrite = grouped.findLastIndex(({ check }) => isWrite(check));
+    return this.#write(grouped.slice(0, lastWrite + 1), group);
   }
 
   /** Returns the result of a statement that needs no database, or null for any other. */
@@ -183,29 +182,42 @@ export class SqlConnection {
     return asked === undefined ? null : singleRow({ [asked]: Number(!isOnByDefault(asked)) });
   }
 
-  /** Outside a transaction, runs the statements up to the last write atomically. If there is no write, runs only the first query. */
-  async #runAlone(group: readonly Piece[]): Promise<CommandResult> {
-    const { sql, admitWrite } = this.#options;
-    const lastWrite = group.findLastIndex(({ check }) => isWrite(check));
-    if (lastWrite < 0) return this.#query(group.slice(0, 1));
-    admitWrite();
-    const writes = group.slice(0, lastWrite + 1);
-    const statements = [...this.#heldPragmas, ...writes.map(({ statement }) => statement)];
-    const timeoutMs = this.#timeoutMs(writes.some(changesSchema));
-    const results = await sql.execute(statements, { transaction: statements.length > 1, timeoutMs });
-    const error = results.find(({ kind }) => kind === "error");
-    if (error !== undefined) return [error];
-    const own = results.slice(this.#pragmas.length);
-    for (const { statement } of writes) this.#holdPragma(statement.sql);
-    this.#endDeferral();
-    return own;
+  /** Commits statements as one write. If one fails outside a migration, commits those before it, and returns only their results. */
+  async #write(pieces: readonly Piece[], group: CommitGroup): Promise<CommandResult> {
+    const results = await this.#execute(pieces).catch((error: unknown) => {
+      throw withFollowers(error, pieces.length - 1);
+    });
+    const failedAt = results.findIndex(({ kind }) => kind === "error");
+    const failure = results[failedAt];
+    if (failure?.kind !== "error") {
+      for (const { statement } of pieces) this.#holdPragma(statement.sql);
+      this.#endDeferral();
+      return results;
+    }
+    if (failedAt === 0) return [failure];
+    if (!group.isMigration) return this.#write(pieces.slice(0, failedAt), group);
+    const which = `Statement ${failedAt + 1} of ${pieces.length} that commit together`;
+    return [{ ...failure, message: `${which} failed, so all were rolled back: ${failure.message}` }];
   }
 
-  async #query(pieces: readonly Piece[]): Promise<CommandResult> {
-    const { sql, queryTimeoutMs: timeoutMs } = this.#options;
-    const json = formatStatements(pieces.map(({ statement }) => statement));
+  async #execute(pieces: readonly Piece[]): Promise<CommandResult> {
+    const { sql, admitWrite, session } = this.#options;
+    admitWrite();
+    const prefix = this.#heldPragmas;
+    const statements = [...prefix, ...this.#statementsOf(pieces, false)];
+    const results = await sql.execute(statements, {
+      transaction: statements.length > 1,
+      session: session ? { id: session.id, sequence: session.sequence + this.#writes++ } : null,
+      timeoutMs: this.#timeoutMs(pieces.some(changesSchema)),
+    });
+    return withoutPrefix(results, prefix);
+  }
+
+  async #query(piece: Piece): Promise<CommandResult> {
+    const { sql, queryTimeoutMs: timeoutMs, level = "linearizable" } = this.#options;
+    const json = formatStatements(this.#statementsOf([piece], false));
     try {
-      return (await sql.query({ json, format: null }, { level: "linearizable", timeoutMs })) as CommandResult;
+      return (await sql.query({ json, format: null }, { level, timeoutMs })) as CommandResult;
     } catch (cause) {
       // The code `timeout` would say that something may have been written.
       throw isTrivetError(cause, "timeout")
@@ -215,19 +227,26 @@ export class SqlConnection {
   }
 
   async #runWithin(transaction: TransactionState, group: readonly Piece[]): Promise<CommandResult> {
+    const statements = this.#statementsOf(group, transaction.hasWritten);
     if (group.some(({ check }) => isWrite(check))) {
       if (transaction.isReadOnly) throw new TrivetError("read-only", "A read-only transaction cannot write.");
       this.#options.admitWrite();
       transaction.hasWritten = true;
     }
     transaction.isMigration ||= group.some(changesSchema);
-    const results = await this.#step(
-      transaction,
-      group.map(({ statement }) => statement),
-    );
+    const results = await this.#step(transaction, statements);
     // As in SQLite, these PRAGMAs outlast the transaction.
     for (const { statement } of group.slice(0, results.length)) this.#holdPragma(statement.sql);
     return results;
+  }
+
+  /** Returns the statements as the store must run them. `hasWritten` is true if a write precedes them in their transaction. */
+  #statementsOf(pieces: readonly Piece[], hasWritten: boolean): readonly SqlStatement[] {
+    const firstWrite = pieces.findIndex(({ check }) => isWrite(check));
+    return pieces.map(({ statement, check }, nth) => {
+      const followsWrite = hasWritten || (firstWrite >= 0 && nth > firstWrite);
+      return withCounters(statement, check, this.#counters, followsWrite);
+    });
   }
 
   /** Runs statements at the leader. */
@@ -251,7 +270,7 @@ export class SqlConnection {
         { timeoutMs: this.#timeoutMs(ticket === null || transaction.isMigration) },
       );
       transaction.ticket = response.ticket;
-      return response.results.slice(Math.min(prefix.length, response.results.length - 1));
+      return withoutPrefix(response.results, prefix);
     } catch (cause) {
       if (!isTrivetError(cause)) throw cause;
       if (ticket !== null) this.#release(ticket);
@@ -270,8 +289,8 @@ export class SqlConnection {
         return NOTHING_CHANGED;
       case "commit":
         return this.#commit();
-      // Unlike in SQLite, there need not be a transaction. Drivers roll back after a failed COMMIT, and a second error would hide the first.
       case "rollback":
+        if (this.#transaction === null) throw sqlError("cannot rollback - no transaction is active");
         this.close();
         this.#endDeferral();
         return NOTHING_CHANGED;
@@ -295,11 +314,16 @@ export class SqlConnection {
   /** Ends the transaction, also if the commit fails. */
   async #commit(): Promise<StatementResult> {
     if (this.#transaction === null) throw sqlError("cannot commit - no transaction is active");
-    const { ticket, hasWritten, isMigration, failure } = this.#transaction;
+    const [result = NOTHING_CHANGED] = await this.#sendCommit(this.#transaction).catch(asResults);
+    this.#hasFailedCommit = result.kind === "error" && this.#transaction === null;
+    return result;
+  }
+
+  async #sendCommit({ ticket, hasWritten, isMigration, failure }: TransactionState): Promise<CommandResult> {
     this.#endDeferral();
     if (failure !== null || ticket === null || !hasWritten) {
       this.close();
-      return failure === null ? NOTHING_CHANGED : errorResult("transaction-aborted", failure);
+      return [failure === null ? NOTHING_CHANGED : errorResult("transaction-aborted", failure)];
     }
     this.#options.admitWrite();
     this.#transaction = null;
@@ -307,7 +331,7 @@ export class SqlConnection {
     const { results } = await this.#options.sql.transact(request, {
       timeoutMs: this.#timeoutMs(isMigration),
     });
-    return results[0] ?? NOTHING_CHANGED;
+    return results;
   }
 
   async #savepoint({ kind, name }: SavepointControl): Promise<StatementResult> {
@@ -355,6 +379,38 @@ export class SqlConnection {
   #timeoutMs(isLong: boolean): number {
     return isLong ? this.#options.longTimeoutMs : this.#options.writeTimeoutMs;
   }
+}
+
+function toPiece(statement: SqlStatement): Piece {
+  return { statement, check: checkStatement(statement.sql), control: parseControl(statement.sql) };
+}
+
+/** Returns the piece at `from`, and those after it for as long as they pass the test. */
+function takeWhile(
+  pieces: readonly Piece[],
+  from: number,
+  passes: (piece: Piece) => boolean,
+): readonly Piece[] {
+  let end = from + 1;
+  for (let next = pieces[end]; next !== undefined && passes(next); next = pieces[end]) end++;
+  return pieces.slice(from, end);
+}
+
+function mayShareStep(piece: Piece): boolean {
+  const isOwn = piece.control !== null || parseColumnChange(piece.statement.sql) !== null;
+  return !isOwn && !isIgnoredInTransaction(piece);
+}
+
+/** Drops the results of the PRAGMAs that were sent first, unless one of those has failed. */
+function withoutPrefix(results: CommandResult, prefix: readonly SqlStatement[]): CommandResult {
+  return results.slice(Math.min(prefix.length, results.length - 1));
+}
+
+/** A client takes the statements after an error for skipped, but those of the same write share its unknown outcome. */
+function withFollowers(error: unknown, followers: number): unknown {
+  if (followers === 0 || !isTrivetError(error) || errorTraits(error.code).outcome !== "unknown") return error;
+  const message = `${error.message} The same holds for the next ${count(followers, "statement")}.`;
+  return new TrivetError(error.code, message, { cause: error });
 }
 
 function isEmpty({ check }: Piece): boolean {

@@ -13,8 +13,8 @@ writeFileSync(
 async function changeSchema(version, ...commands) {
   process.env.VERSION = version;
   const output = commands.map((command) => npx("drizzle-kit", command)).join("");
-  const [{ sql }] = await db.all("SELECT sql FROM sqlite_schema WHERE name = 'd_receipt'");
-  assert.ok(sql.includes(`id > -${version}`), output);
+  const schema = JSON.stringify(await db.all("SELECT sql FROM sqlite_schema WHERE name GLOB 'd_*'"));
+  assert.ok(schema.includes(version < 4 ? `id > -${version}` : `DEFAULT ${version} NOT NULL`), output);
 }
 
 async function sell(tx) {
@@ -32,6 +32,8 @@ await db.transaction(async (tx) => {
 });
 await changeSchema(2, "generate", "migrate");
 await changeSchema(3, "push");
+await changeSchema(4, "push");
+await changeSchema(5, "generate", "migrate");
 
 assert.equal(await db.$count(line), 42n);
 assert.deepEqual((await db.select().from(receipt)).at(-1), { id: 21n, code: LARGE, photo: PHOTO });

@@ -54,6 +54,42 @@ await assert.rejects(db.batch(["DELETE FROM l_line", duplicate], "write"), {
 await assert.rejects(db.batch(["DELETE FROM l_line"], "read"), { code: "SQLITE_READONLY" });
 await assert.rejects(db.execute("SELEC 1"), { code: "SQLITE_ERROR", message: /syntax error/ });
 
+// This driver opens a connection for each statement, and must not seem to hold a transaction, a rowid or a PRAGMA.
+await db.execute("BEGIN");
+await assert.rejects(db.execute("ROLLBACK"), { message: /no transaction is active/ });
+await assert.rejects(db.execute("SELECT last_insert_rowid()"), { message: /has changed no rows/ });
+await assert.rejects(db.execute("PRAGMA foreign_keys = OFF"), { message: /would have no effect/ });
+await db.execute("PRAGMA foreign_keys = ON");
+
+await db.executeMultiple(`
+  CREATE TABLE l_item (id INTEGER PRIMARY KEY AUTOINCREMENT, size DECIMAL(4, 1), twice AS (2 * size), parent REFERENCES l_item,
+    CHECK (l_item.size < 100));
+  CREATE TABLE l_part (item REFERENCES l_item ON DELETE CASCADE, note);
+  CREATE UNIQUE INDEX l_size ON l_item (size);
+  CREATE VIEW l_sizes AS SELECT size FROM l_item;
+  CREATE TRIGGER l_added AFTER INSERT ON l_item BEGIN INSERT INTO l_part (rowid, item) VALUES (10 * new.id, new.id); END;
+  INSERT INTO l_item (size, parent) VALUES (1, 2), (2.5, NULL), (3, NULL);
+  DELETE FROM l_item WHERE id = 3;`);
+const changeColumn = (change) => db.execute(`ALTER TABLE ${change}`);
+await assert.rejects(
+  changeColumn("l_item ALTER COLUMN parent TO parent NOT NULL ON CONFLICT IGNORE"),
+  /NOT NULL/,
+);
+await assert.rejects(changeColumn("l_item ALTER COLUMN id TO id INTEGER"), /PRIMARY KEY/);
+await assert.rejects(changeColumn("l_item ALTER COLUMN size TO width REAL"), /RENAME COLUMN/);
+await assert.rejects(changeColumn("l_item ALTER COLUMN none TO none REAL"), /no such column/);
+await changeColumn(`L_ITEM ALTER COLUMN "Size" TO "size" REAL NOT NULL DEFAULT 7`);
+await db.batch([
+  "ALTER TABLE l_part ALTER COLUMN note TO note TEXT DEFAULT 'new'",
+  "INSERT INTO l_item DEFAULT VALUES",
+]);
+assert.equal(await value("SELECT group_concat(id || ':' || twice) FROM l_item"), "1:2.0,2:5.0,4:14.0");
+assert.equal(await value("SELECT group_concat(rowid || ifnull(note, '')) FROM l_part"), "10,20,40new");
+assert.equal(await value("SELECT count(*) FROM l_sizes"), 3n);
+await assert.rejects(db.execute("INSERT INTO l_item (size) VALUES (7)"), /UNIQUE/);
+await assert.rejects(db.execute("INSERT INTO l_item (size) VALUES (100)"), /CHECK/);
+await assert.rejects(db.execute("DELETE FROM l_item WHERE id = 2"), /FOREIGN KEY/);
+
 const reader = createClient({ ...CONNECTION, authToken: process.env.READER });
 assert.equal((await reader.batch(["SELECT count(*) FROM l_line"], "read"))[0].rows[0][0], 42);
 await assert.rejects(reader.execute("DELETE FROM l_line"), { code: "SQLITE_AUTH" });
