@@ -17,7 +17,7 @@ export interface ApiResponse {
   readonly text: string;
 }
 
-interface ApiRequest extends Pick<SentRequest, "responseBytesMax"> {
+export interface ApiRequest extends Pick<SentRequest, "responseBytesMax"> {
   /** Path and query. */
   readonly path: string;
   /** With a body, the method defaults to POST. Without one, it defaults to GET. */
@@ -26,6 +26,8 @@ interface ApiRequest extends Pick<SentRequest, "responseBytesMax"> {
   /** The timeout for each API that is tried. */
   readonly timeoutMs: number;
   readonly retry: RetryPolicy;
+  /** For a protocol that reports errors in the body. Returns the HTTP status that the response stands for. */
+  readonly statusOf?: ((response: ApiResponse) => number) | undefined;
   /** Lets the user cancel the request. */
   readonly signal?: AbortSignal | undefined;
 }
@@ -66,8 +68,12 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
         responseBytesMax,
       });
       const response = await readResponse(api, incoming);
-      if (response.status !== 503 && !(response.status === 504 && isIdempotent)) return response;
-      if (response.status === 504) lost = responseLost(api, "504");
+      const status = request.statusOf?.(response) ?? response.status;
+      const mayMoveOn = status === 503 || (status === 504 && isIdempotent);
+      // This agent's refusal does not say what became of an earlier attempt.
+      if (!mayMoveOn && status !== 200 && lost !== undefined) break;
+      if (!mayMoveOn) return response;
+      if (status === 504) lost = responseLost(api, "504");
       unavailable = response;
     } catch (cause) {
       if (request.signal?.aborted === true) throw interrupted(request);

@@ -37,8 +37,7 @@ export interface Command extends Omit<CommandGroup, "subcommands"> {
 
 export interface Table {
   readonly columns: readonly string[];
-  /** The SQL types of the columns, if they have any. */
-  readonly types?: readonly string[];
+  /** As in `SqlResult`. */
   readonly values: readonly (readonly unknown[])[];
 }
 

@@ -1,15 +1,33 @@
+import { isSqlReal } from "../core/store/data/codecs.ts";
 import { type JsonValue, writeJson } from "../platform/encoding/write-json.ts";
 import { count } from "../platform/text/count.ts";
 import { printable } from "../platform/text/text.ts";
 import { drawTable, widthOf } from "../platform/text/text-table.ts";
+
+/** The result of one statement, with the field names of the HTTP API. */
+export interface SqlResult {
+  readonly columns?: readonly string[];
+  /** A whole number is an INTEGER, unless it is wrapped as an `SqlReal`. A BLOB is a `Uint8Array`. */
+  readonly values?: readonly (readonly unknown[])[];
+  readonly last_insert_id?: bigint;
+  readonly rows_affected?: number;
+}
+
+/** The place of some rows in a result that is too large to be formatted at once. */
+interface Part {
+  readonly rowsBefore: number;
+  readonly isLast: boolean;
+}
+
+const WHOLE: Part = { rowsBefore: 0, isLast: true };
 
 /** The output formats. They are named as in the sqlite3 shell, whose `csv` is our `raw-csv`. */
 export type SqlMode = keyof typeof MODES;
 
 const MODES = {
   table: formatTable,
-  csv: (result: SqlResult) => formatCsv(result, spreadsheetField),
-  "raw-csv": (result: SqlResult) => formatCsv(result, rawField),
+  csv: (result: SqlResult, part: Part) => formatCsv(result, part, spreadsheetField),
+  "raw-csv": (result: SqlResult, part: Part) => formatCsv(result, part, rawField),
   json: formatJson,
   line: formatLines,
 };
@@ -17,21 +35,23 @@ const MODES = {
 export const SQL_MODES = Object.keys(MODES) as readonly SqlMode[];
 
 /** Formats a successful result as lines without line endings. */
-export function formatResult(result: SqlResult, mode: SqlMode): readonly string[] {
-  return MODES[mode](result);
+export function formatResult(result: SqlResult, mode: SqlMode, part = WHOLE): readonly string[] {
+  return MODES[mode](result, part);
 }
 
 /** Formats RFC 4180 CSV with a header line. As in sqlite3, NULL is an empty field, an empty string is "", and a write prints nothing. */
 function formatCsv(
-  { columns, types = [], values = [] }: SqlResult,
+  { columns, values = [] }: SqlResult,
+  { rowsBefore }: Part,
   formatField: (text: string) => string,
 ): readonly string[] {
   if (columns === undefined) return [];
-  const formatCell = (value: unknown, at: number): string => {
-    const text = formatValue(value, types[at]);
+  const formatCell = (value: unknown): string => {
+    const text = formatValue(value);
     return text === null || isNumber(value) ? (text ?? "") : formatField(text);
   };
-  return [columns, ...values].map((row) => row.map(formatCell).join(","));
+  const rows = rowsBefore === 0 ? [columns, ...values] : values;
+  return rows.map((row) => row.map(formatCell).join(","));
 }
 
 /** Like sqlite3, quotes empty strings and strings with whitespace, quotes, commas or non-ASCII characters. */
@@ -54,70 +74,61 @@ function quoteField(text: string): string {
 }
 
 /** Prints an array with one object per row. Column order and duplicate names are preserved. A write prints nothing. */
-function formatJson({ columns, types = [], values = [] }: SqlResult): readonly string[] {
+function formatJson({ columns, values = [] }: SqlResult, { rowsBefore, isLast }: Part): readonly string[] {
   if (columns === undefined) return [];
-  const rows = values.map((row) => {
-    const members = row.map(
-      (value, at) => `${writeJson(columns[at] ?? "")}:${formatJsonValue(value, types[at])}`,
-    );
-    return `{${members.join(",")}}`;
-  });
-  return [`[${rows.join(",\n")}]`];
+  const names = columns.map((name) => writeJson(name));
+  const rows = values.map((row) => `{${row.map((value, at) => `${names[at]}:${formatJsonValue(value)}`)}}`);
+  return [`${rowsBefore === 0 ? "[" : ""}${rows.join(",\n")}${isLast ? "]" : ","}`];
 }
 
-function formatJsonValue(value: unknown, type: string | undefined): string {
-  const isText =
-    typeof value === "string" || value === null || Math.abs(Number(value)) === Number.POSITIVE_INFINITY;
-  return isText ? writeJson(value as JsonValue) : String(formatValue(value, type));
+function formatJsonValue(value: unknown): string {
+  const plain = toJsonValue(value);
+  return Number.isFinite(plain) ? String(formatValue(value)) : writeJson(plain);
 }
+
+/** Converts a value as the HTTP API does. */
+export function toJsonValue(value: unknown): JsonValue {
+  if (value instanceof Uint8Array) return value.toBase64();
+  return isSqlReal(value) ? value[0] : (value as JsonValue);
+}
+
+const LINE_TITLE_MIN = 5;
 
 /** Prints one line per value, with an empty line between rows. */
-function formatLines(result: SqlResult): readonly string[] {
-  const { columns, types = [], values = [] } = result;
-  if (columns === undefined) return formatTable(result);
+function formatLines(result: SqlResult, part: Part): readonly string[] {
+  const { columns, values = [] } = result;
+  if (columns === undefined) return formatTable(result, part);
   const titles = columns.map(printable);
   const width = Math.max(LINE_TITLE_MIN, ...titles.map(widthOf));
   return values.flatMap((row, nth) => [
-    ...(nth === 0 ? [] : [""]),
+    ...(part.rowsBefore + nth === 0 ? [] : [""]),
     ...titles.map((title, at) => {
-      const lines = (formatValue(row[at], types[at]) ?? "").split("\n");
+      const lines = (formatValue(row[at]) ?? "").split("\n");
       return `${" ".repeat(width - widthOf(title))}${title} = ${lines.map(printable).join("\n")}`;
     }),
   ]);
 }
 
-const LINE_TITLE_MIN = 5;
-
-/** The result of one statement, as returned by the HTTP API. */
-export interface SqlResult {
-  readonly error?: string;
-  readonly code?: string;
-  readonly columns?: readonly string[];
-  readonly types?: readonly string[];
-  readonly values?: readonly (readonly unknown[])[];
-  readonly rows_affected?: number | bigint;
-}
-
-/** Formats a successful result as a table, or as the number of affected rows. */
-function formatTable(result: SqlResult): string[] {
-  const { columns, types = [], values = [], rows_affected: affected = 0 } = result;
+/** Formats a result as a table, or as the number of affected rows. Each part has its own widths, and so its own header. */
+function formatTable(result: SqlResult, { rowsBefore, isLast }: Part): string[] {
+  const { columns, values = [], rows_affected: affected = 0 } = result;
   if (columns === undefined) return affected === 0 ? ["ok"] : [`${count(affected, "row")} affected`];
   const isNumeric = columns.map((_, index) =>
     values.every((row) => isNumber(row[index]) || row[index] === null),
   );
   const table = drawTable(
     columns.map((title, index) => ({ title, align: isNumeric[index] ? "right" : "left" })),
-    values.map((row) => row.map((value, at) => formatValue(value, types[at]) ?? "NULL")),
+    values.map((row) => row.map((value) => formatValue(value) ?? "NULL")),
   );
-  return [...table, count(values.length, "row")];
+  return [...table, isLast ? count(rowsBefore + values.length, "row") : ""];
 }
 
-/** Converts a value to text as SQLite does, or returns null for NULL. The column's `type` is needed to distinguish 5.0 from 5. */
-function formatValue(value: unknown, type = ""): string | null {
+/** Converts a value to text as SQLite does, or returns null for NULL. */
+function formatValue(value: unknown): string | null {
   if (value === null) return null;
-  const isReal =
-    isNumber(value) && (type === "real" || !(typeof value === "bigint" || Number.isInteger(value)));
-  return isReal ? formatReal(Number(value)) : String(value);
+  if (isSqlReal(value)) return formatReal(value[0]);
+  if (typeof value === "number" && !Number.isInteger(value)) return formatReal(value);
+  return String(toJsonValue(value));
 }
 
 /** Formats a real with enough digits to round-trip, such as 5.0 or 1.0e+100. */
@@ -133,6 +144,6 @@ function withPoint(digits: string): string {
   return digits.includes(".") ? digits : `${digits}.0`;
 }
 
-function isNumber(value: unknown): value is number | bigint {
-  return typeof value === "number" || typeof value === "bigint";
+function isNumber(value: unknown): boolean {
+  return typeof value === "number" || typeof value === "bigint" || isSqlReal(value);
 }

@@ -1,5 +1,6 @@
 import { useState } from "preact/hooks";
-import { isBlankSql, splitStatements } from "../cli/sql/sql-text.ts";
+import { splitStatements } from "../core/store/sql/sql-shape.ts";
+import { tokenizeSql } from "../core/store/sql/sql-tokens.ts";
 import { count } from "../platform/text/count.ts";
 
 /** Showing more rows would slow the page down. */
@@ -100,8 +101,7 @@ function Result({ result }: { readonly result: SqlResult }): preact.JSX.Element 
 
 /** Runs the statements and resolves with one result per statement. */
 async function runSql(path: string, sql: string): Promise<readonly SqlResult[]> {
-  const { statements, rest } = splitStatements(sql);
-  const all = [...statements, rest.trim()].filter((statement) => !isBlankSql(statement));
+  const all = splitStatements(tokenizeSql(sql));
   try {
     const headers = { "content-type": "application/json" };
     const response = await fetch(path, {

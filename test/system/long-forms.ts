@@ -30,6 +30,8 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
   "integration/hostile/clients": { MUTATIONS: 1_000 },
   "cluster/hostile/http-fuzz": { RUNS: 50_000 },
   "cluster/life/life": { KILLS: 50, KILLS_OF_ALL: 20 },
+  "cluster/sql/drivers": { ROUNDS: 300 },
+  "cluster/sql/scripts": { KILLS: 20 },
   "cluster/network/join": { KILLS: 10 },
   "cluster/network/mqtt-proxy": { ROUNDS: 5 },
   "cluster/fleet/hostile-logins": { ATTACK_MS: 40_000 },

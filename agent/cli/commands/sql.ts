@@ -1,13 +1,14 @@
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { READ_LEVELS } from "../../core/datastore/sql-service.ts";
+import { isReadOnly } from "../../core/store/sql/sql-check.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import { type Command, parseChoice, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
+import { HranaConnection } from "../sql/hrana-connection.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { SqlClient } from "../sql/sql-client.ts";
 import { SqlPrompt } from "../sql/sql-prompt.ts";
-import { isReadOnly } from "../sql/sql-script.ts";
 import { SQL_MODES } from "../sql-mode.ts";
 
 const TIMEOUT = durationFlag({
@@ -24,7 +25,7 @@ export const sqlCommand: Command = {
   flags: [
     API_FLAG,
     { name: "mode", placeholder: SQL_MODES.join("|"), doc: "output format (default table)" },
-    { name: "json", doc: "print the API's JSON response to each statement; overrides --mode" },
+    { name: "json", doc: "print each result as the HTTP API does; overrides --mode" },
     {
       name: "level",
       placeholder: READ_LEVELS.join("|"),
@@ -37,7 +38,7 @@ export const sqlCommand: Command = {
     "trivet sql < schema.sql": "runs a script, and stops at the first error",
     "sqlite3 old.db .dump | trivet sql": "loads a dump of any size; each transaction is atomic",
     'trivet sql --mode csv "SELECT * FROM sale" > sales.csv':
-      "exports a result of any size as CSV, with a header line",
+      "exports a result of any size for a spreadsheet; raw-csv is for programs",
     "trivet sql": "opens a prompt: type help for its commands",
   },
   async run(args) {
@@ -45,7 +46,7 @@ export const sqlCommand: Command = {
     const mode = parseChoice(args, "mode", SQL_MODES) ?? "table";
     const level = parseChoice(args, "level", READ_LEVELS);
     const client = new SqlClient(apis, TIMEOUT.readMs(args), level);
-    const shell = { client, mode, isJson: args.has("json") };
+    const shell = { client, connection: new HranaConnection(client), mode, isJson: args.has("json") };
     const [statement] = args.operands;
     if (statement === undefined && process.stdin.isTTY) return new SqlPrompt(shell).run();
     return new ScriptRunner(shell).run(statement);
@@ -58,8 +59,7 @@ export const sqlCommand: Command = {
       TIMEOUT.readMs(args),
       parseChoice(args, "level", READ_LEVELS),
     );
-    const { results } = await client.run({ statements: [args.operand], isTransaction: false });
-    const { columns = [], types = [], values = [] } = results[0] ?? {};
-    return { columns, types, values };
+    const { columns = [], values = [] } = await new HranaConnection(client).runOne(args.operand);
+    return { columns, values };
   },
 };

@@ -4,8 +4,9 @@ import { SqliteError, toErrorResult } from "../../core/store/data/statement-erro
 import type { PreparedStatement } from "../../core/store/engine/prepared-statement.ts";
 import { SqliteConnection } from "../../core/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../core/store/engine/sqlite-wasm.ts";
-import { parseScopedPragma } from "../../core/store/sql/pragma-check.ts";
+import { parseScopedPragma, SCOPED_PRAGMAS } from "../../core/store/sql/pragma-check.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
+import { parseControl } from "../../core/store/sql/transaction-sql.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { SqlResult } from "../sql-mode.ts";
@@ -16,6 +17,7 @@ import {
   sendDatabase,
   type TemporaryDirectory,
 } from "../whole-database.ts";
+import type { HranaConnection } from "./hrana-connection.ts";
 import { fetchTimeZone } from "./sql-client.ts";
 
 const SCRIPT_FILE = "script.db";
@@ -40,7 +42,12 @@ export class ScriptDatabase {
     this.#connection = connection;
   }
 
-  static async create(apis: readonly ApiAddress[]): Promise<ScriptDatabase> {
+  /** The new database has the PRAGMAs that are in effect on `cluster`. */
+  static async create(apis: readonly ApiAddress[], cluster: HranaConnection): Promise<ScriptDatabase> {
+    if (cluster.isInTransaction)
+      throw new TrivetError("too-large", `A transaction this large must begin with BEGIN. ${UNTOUCHED}`);
+    const { results, error } = await cluster.run(SCOPED_PRAGMAS.map((name) => `PRAGMA ${name}`));
+    if (error !== null) throw error;
     const wasm = await loadSqliteWasm();
     wasm.timeZone = await fetchTimeZone(apis);
     const temporary = await createTemporaryDirectory();
@@ -50,12 +57,16 @@ export class ScriptDatabase {
       connection.run(`PRAGMA ${pragma}`);
     connection.run("PRAGMA foreign_keys = OFF");
     connection.run("BEGIN");
-    return new ScriptDatabase(temporary, connection);
+    const database = new ScriptDatabase(temporary, connection);
+    for (const [nth, name] of SCOPED_PRAGMAS.entries())
+      database.run(`PRAGMA ${name} = ${results[nth]?.values?.[0]?.[0]}`);
+    return database;
   }
 
   /** Runs one statement on the local file. Throws a `TrivetError` on failure, after which this database must not be used. */
   run(sql: string): void {
     this.#progress.add(Buffer.byteLength(sql));
+    if (parseControl(sql)?.kind === "rollback") throw rolledBack();
     const check = checkStatement(sql);
     if (!check.ok && check.frame === undefined)
       throw new TrivetError(check.code, `${check.message} ${UNTOUCHED}`);
@@ -112,6 +123,13 @@ function needsKeys(sql: string): TrivetError {
   );
 }
 
+function rolledBack(): TrivetError {
+  return new TrivetError(
+    "transaction-control",
+    "The transaction ended with ROLLBACK and was not applied. `sqlite3 .dump` writes ROLLBACK if the database is corrupt: try `.recover` instead.",
+  );
+}
+
 const ROWS_AT_ONCE = 2_000;
 
 /**
@@ -132,33 +150,20 @@ export async function* querySnapshot(
 
 /** Yields the rows of a query in one or more batches. Throws `SqliteError`. */
 export function* readResults(connection: SqliteConnection, sql: string): Generator<SqlResult, void> {
-  const statement = connection.prepare(sql);
-  for (let isMore = statement !== null; statement !== null && isMore;) {
-    const result = readSome(statement);
-    isMore = result.values.length === ROWS_AT_ONCE;
-    yield result;
-  }
+  using statement = connection.prepare(sql);
+  if (statement === null) return;
+  let hasRow = statement.step();
+  const columns = statement.readColumnNames();
+  do {
+    const values: unknown[][] = [];
+    for (; hasRow && values.length < ROWS_AT_ONCE; hasRow = statement.step())
+      values.push(columns.map((_, column) => readCell(statement, column)));
+    yield { columns, values };
+  } while (hasRow);
 }
 
-/** Reads one batch of rows in the format of the API. */
-function readSome(statement: PreparedStatement): SqlResult & { readonly values: readonly unknown[][] } {
-  const values: unknown[][] = [];
-  let types: readonly string[] = [];
-  while (values.length < ROWS_AT_ONCE && statement.step()) {
-    const columns = Array.from({ length: statement.columnCount }, (_, column) => column);
-    const found = columns.map((column) => statement.readColumnType(column));
-    types = found.map((type, column) => mixed(types[column] ?? "null", type));
-    values.push(columns.map((column) => toJson(statement.readColumn(column))));
-  }
-  return { columns: statement.readColumnNames(), types, values };
-}
-
-/** Merges two column types. A column with both 2.5 and 5 is `numeric`, so that 5 is not printed as 5.0. */
-function mixed(before: string, now: string): string {
-  if (before === "null") return now;
-  return now === "null" || now === before ? before : "numeric";
-}
-
-function toJson(value: unknown): unknown {
-  return value instanceof Uint8Array ? Buffer.from(value).toString("base64") : value;
+function readCell(statement: PreparedStatement, column: number): unknown {
+  const type = statement.readColumnType(column);
+  const value = statement.readColumn(column, type);
+  return type === "real" ? [value] : value;
 }

@@ -1,32 +1,47 @@
-import { isPlainInsert, notUtf8 } from "../../core/datastore/split-script.ts";
+import { CommitGroup, setsForeignKeys } from "../../core/datastore/connection/commit-group.ts";
+import { REQUEST_BYTES_MAX } from "../../core/store/data/limits.ts";
+import { parseScopedPragma } from "../../core/store/sql/pragma-check.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
-import { readSqlShape } from "../../core/store/sql/sql-shape.ts";
-import { parseControl } from "../../core/store/sql/transaction-sql.ts";
+import { restoresStatistics } from "../../core/store/sql/sql-shape.ts";
+import { isWrite, parseControl } from "../../core/store/sql/transaction-sql.ts";
+import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { printNote, UsageError } from "../command.ts";
-import { HranaConnection } from "./hrana-connection.ts";
+import type { Outcome } from "./hrana-connection.ts";
 import { ScriptDatabase } from "./local-sqlite.ts";
-import { isFrame, type SqlRequest, SqlScript } from "./sql-script.ts";
-import { printOwn, printResults, runAndPrint, type SqlShell } from "./sql-shell.ts";
-import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
+import { readScript, type ScriptStatement } from "./read-script.ts";
+import { planTransaction } from "./script-transaction.ts";
+import { printResults, runAndPrint, type SqlShell } from "./sql-shell.ts";
 
-/** Executes a script of any size and stops at the first error. */
+/** A transaction that a new leader has rolled back is run again, this often in all. */
+const ATTEMPTS_MAX = 3;
+
+/** The statements that will commit together. */
+interface Part {
+  readonly group: CommitGroup;
+  readonly firstLine: number;
+  lastLine: number;
+  /** Those that have not gone to `database`. */
+  statements: ScriptStatement[];
+  bytes: number;
+  /** True if it has the script's BEGIN. */
+  hasBegun: boolean;
+  /** Takes the statements once they are too many for one request. */
+  database: ScriptDatabase | null;
+}
+
+/**
+ * Runs a script of any size, and stops at the first error. What commits together is sent in one request, once it has been read to its end.
+ * So slow input holds up no other writer, and a request that fails leaves the outcome of only one commit in doubt.
+ */
 export class ScriptRunner {
   readonly #shell: SqlShell;
-  readonly #script = new SqlScript(printNote);
-  /** The line on which the current statement ends, or 0 if no line applies. */
-  #line = 0;
-  /**
-   * A DROP TABLE that is held back until the next statement is known. If the next statement renames a table, both run in one transaction.
-   * This lets a migration replace a table that foreign keys refer to.
-   */
-  #drop: string | null = null;
-  /** INSERTs from the same chunk of input, which are sent as one batch. */
-  #rows: { readonly request: SqlRequest; readonly line: number }[] = [];
+  #part: Part | null = null;
+  #isInTransaction = false;
+  #areKeysOff = false;
   /** True once any write has been applied. */
   #hasWritten = false;
-  /** A local database in which the current transaction runs if it is too large for one request. Null otherwise. */
-  #database: ScriptDatabase | null = null;
+  #hasSkippedStatistics = false;
 
   constructor(shell: SqlShell) {
     this.#shell = shell;
@@ -35,167 +50,191 @@ export class ScriptRunner {
   /** Runs `text`, or stdin if there is no text. Rejects with the first error and its line number. Earlier commits remain applied. */
   async run(text?: string): Promise<void> {
     try {
-      await (text === undefined ? this.#takeInput() : this.#takeText(text));
-      await this.#flush();
-      this.#line = 0;
-      await this.#take(null);
-      await this.#execute(this.#script.end());
-      await this.#flush();
-    } catch (error) {
-      if (!isTrivetError(error)) throw error;
-      const where = this.#line < 2 ? "" : `Near line ${this.#line}: `;
-      const rest = this.#hasWritten ? "\nWrites committed before this error remain applied." : "";
-      throw new TrivetError(error.code, `${where}${error.message}${rest}`, { cause: error });
-    } finally {
-      await this.#database?.remove();
-    }
-  }
-
-  async #takeInput(): Promise<void> {
-    const splitter = new StatementSplitter();
-    let count = 0;
-    for await (const lines of readLines(process.stdin)) {
-      for (const line of lines) {
-        count += 1;
-        this.#line = count;
-        for (const sql of splitter.take(line)) await this.#take(sql);
+      for await (const statements of readScript(text === undefined ? process.stdin : [Buffer.from(text)])) {
+        for (const statement of statements) await this.#take(statement);
+        // The next statements may be slow to arrive.
+        if (!this.#isInTransaction && this.#part?.group.isOpen === false) await this.#send();
       }
-      // Flush now, because the next chunk of input may be slow to arrive.
-      await this.#flush();
-    }
-    if (!isBlankSql(splitter.rest)) await this.#take(splitter.rest.trim());
-  }
-
-  async #takeText(text: string): Promise<void> {
-    const { statements, rest } = splitStatements(text);
-    for (const sql of [...statements, rest]) if (!isBlankSql(sql)) await this.#take(sql);
-  }
-
-  /** Handles the next statement. `sql` is null at the end of the script. */
-  async #take(sql: string | null): Promise<void> {
-    const [dotCommand] = /(?<=^\s*)\.[a-z]+/.exec(sql ?? "") ?? [];
-    if (dotCommand !== undefined)
-      throw new UsageError(
-        `${dotCommand} only works at the interactive prompt: run \`trivet sql\` without a statement`,
-      );
-    const isOneByOne = !this.#script.isCollecting;
-    const before = this.#drop === null ? [] : [this.#drop];
-    this.#drop = null;
-    const next = sql === null ? [] : [sql];
-    const isRenamingAfterDrop = before.length > 0 && next.some(isRenaming);
-    if (!isRenamingAfterDrop && isOneByOne && next.some(isDropTable)) this.#drop = next.pop() ?? null;
-    const all = isRenamingAfterDrop ? ["BEGIN", ...before, ...next, "COMMIT"] : [...before, ...next];
-    for (const each of all) await this.#execute(this.#script.take(each, this.#line));
-  }
-
-  async #execute(request: SqlRequest | null): Promise<void> {
-    if (request === null) return;
-    const { statements, isTransaction, part } = request;
-    // With --json, each statement needs a response of its own.
-    if (!isTransaction && !this.#shell.isJson && statements.every(isPlainInsert)) {
-      this.#rows.push({ request, line: this.#line });
-      return;
-    }
-    await this.#flush();
-    if (part !== undefined) return this.#runLong(request);
-    if (request.isInteractive) return this.#runInteractive(statements);
-    try {
-      await this.#runOne(request);
+      if (!this.#isInTransaction) await this.#send();
+      if (this.#isInTransaction || this.#shell.connection.isInTransaction)
+        throw new TrivetError(
+          "transaction-control",
+          "The input ended without COMMIT. The open transaction was not applied.",
+        );
     } catch (error) {
-      // If the transaction exceeds a request's limits, run it locally and upload the result.
-      if (!isTransaction || !isTrivetError(error, "too-large")) throw error;
-      await this.#runLong(request);
+      if (!isTrivetError(error) || !this.#hasWritten) throw error;
+      const message = `${error.message}\nWrites committed before this error remain applied.`;
+      throw new TrivetError(error.code, message, { cause: error });
+    } finally {
+      await this.#shell.connection.rollBack();
+      await this.#part?.database?.remove();
     }
   }
 
-  async #flush(): Promise<void> {
-    const rows = this.#rows;
-    this.#rows = [];
-    const statements = rows.flatMap(({ request }) => request.statements);
-    const results = rows.length > 1 && (await this.#shell.client.runTogether(statements));
-    if (results) {
-      printResults(results, this.#shell.mode);
-      this.#hasWritten = true;
+  async #take(statement: ScriptStatement): Promise<void> {
+    const { sql, line } = statement;
+    if (restoresStatistics(sql)) return this.#skipStatistics();
+    if (!this.#belongsToPart(sql)) await this.#send();
+    refuseUnsupported(statement);
+    const control = parseControl(sql)?.kind;
+    if (!this.#isInTransaction && setsForeignKeys(sql))
+      this.#areKeysOff = parseScopedPragma(sql)?.isOn === false;
+    if (control === "begin" && this.#isInTransaction)
+      throw atLine(
+        line,
+        new TrivetError("transaction-control", "BEGIN is not allowed inside a transaction."),
+      );
+    if (control === "rollback" && this.#isInTransaction)
+      printNote("ROLLBACK: the transaction was not applied.");
+    if (control === "begin" || control === "commit" || control === "rollback")
+      this.#isInTransaction = control === "begin";
+    this.#part ??= {
+      group: new CommitGroup(sql, this.#areKeysOff),
+      firstLine: line,
+      lastLine: line,
+      statements: [],
+      bytes: 0,
+      hasBegun: false,
+      database: null,
+    };
+    const part = this.#part;
+    part.statements.push(statement);
+    part.lastLine = line;
+    part.bytes += Buffer.byteLength(sql);
+    part.hasBegun ||= control === "begin";
+    if (part.bytes > REQUEST_BYTES_MAX && isAtomic(part)) await this.#runLocally(part);
+  }
+
+  #belongsToPart(sql: string): boolean {
+    const part = this.#part;
+    if (part === null || this.#isInTransaction) return part !== null;
+    // With foreign keys off, the rows may be consistent only after the last of several transactions.
+    if (this.#areKeysOff && isAtomic(part)) return !setsForeignKeys(sql);
+    return part.group.add(sql);
+  }
+
+  async #send(): Promise<void> {
+    const part = this.#part;
+    if (part === null) return;
+    if (part.database !== null) await this.#upload(part);
+    else if (isAtomic(part)) await this.#runTransaction(part);
+    else await this.#runGroup(part);
+    this.#part = null;
+  }
+
+  async #runGroup(part: Part): Promise<void> {
+    const { statements } = part;
+    const [first] = statements;
+    if (first !== undefined && !writes(first) && !isFrame(first))
+      return runAndPrint(this.#shell, first.sql).catch((error: unknown) => {
+        throw atLine(first.line, error);
+      });
+    const outcome = await this.#shell.connection.run(statements.map(({ sql }) => sql));
+    for (const result of shown(statements, outcome)) printResults(this.#shell, [result]);
+    const isCommitted = outcome.results.length > 0 && !this.#shell.connection.isInTransaction;
+    this.#hasWritten ||= isCommitted && statements.some(writes);
+    const { line = part.lastLine } = statements[outcome.results.length] ?? {};
+    if (outcome.error !== null)
+      throw isInDoubt(outcome.error)
+        ? inDoubt(line, part.lastLine, outcome.error)
+        : atLine(line, outcome.error);
+  }
+
+  async #runTransaction(part: Part, attempt = 1): Promise<void> {
+    const { connection } = this.#shell;
+    const isOwn = !connection.isInTransaction;
+    const statements = await planTransaction(part.statements, connection, this.#areKeysOff);
+    const outcome = await connection.run(statements.map(({ sql }) => sql));
+    const { error, results } = outcome;
+    if (error === null) {
+      printResults(this.#shell, shown(statements, outcome));
+      this.#hasWritten ||=
+        statements.some(writes) && parseControl(part.statements.at(-1)?.sql ?? "")?.kind !== "rollback";
       return;
     }
-    const current = this.#line;
-    for (const { request, line } of rows) {
-      this.#line = line;
-      await this.#runOne(request);
-    }
-    this.#line = current;
-  }
-
-  async #runOne(request: SqlRequest): Promise<void> {
-    await runAndPrint(this.#shell, request);
-    this.#hasWritten ||= request.statements.some((sql) => {
-      const check = checkStatement(sql);
-      return check.ok && !check.isReadOnly;
-    });
-  }
-
-  async #runInteractive(statements: readonly string[]): Promise<void> {
-    const connection = new HranaConnection(this.#shell.client);
-    const results = await connection.run(statements).finally(() => connection.rollBack());
-    printOwn(
-      this.#shell,
-      results.filter((_, nth) => !isFrame(statements[nth] ?? "")),
+    if (isInDoubt(error)) throw inDoubt(part.firstLine, part.lastLine, error);
+    await connection.rollBack();
+    if (isOwn && isTrivetError(error, "too-large", "body-too-large")) return this.#upload(part);
+    if (isOwn && error.code === "transaction-aborted" && attempt < ATTEMPTS_MAX)
+      return this.#runTransaction(part, attempt + 1);
+    const message = `The transaction was rolled back: ${error.message}`;
+    throw atLine(
+      statements[results.length]?.line ?? 0,
+      new TrivetError(error.code, message, { cause: error }),
     );
-    this.#hasWritten ||= statements.some((sql) => parseControl(sql)?.kind === "commit");
   }
 
-  async #runLong({ statements, lines = [], part }: SqlRequest): Promise<void> {
-    const { client } = this.#shell;
-    if (this.#database === null) {
-      this.#database = await ScriptDatabase.create(client.apis);
+  async #runLocally(part: Part): Promise<ScriptDatabase> {
+    part.database ??= await ScriptDatabase.create(this.#shell.client.apis, this.#shell.connection);
+    for (const { sql, line } of part.statements.splice(0)) {
+      try {
+        part.database.run(sql);
+      } catch (error) {
+        throw atLine(line, error);
+      }
     }
-    for (const [nth, sql] of statements.entries()) {
-      this.#line = lines[nth] ?? this.#line;
-      this.#database.run(sql);
-    }
-    if (part === "more") return;
-    this.#line = 0;
-    printOwn(this.#shell, [{ rows_affected: await this.#database.send(client.apis) }]);
+    return part.database;
+  }
+
+  async #upload(part: Part): Promise<void> {
+    const database = await this.#runLocally(part);
+    const rows = await database.send(this.#shell.client.apis).catch((error: unknown) => {
+      throw isTrivetError(error) && isInDoubt(error) ? inDoubt(part.firstLine, part.lastLine, error) : error;
+    });
+    printResults(this.#shell, [{ rows_affected: rows }]);
     this.#hasWritten = true;
-    await this.#database.remove();
-    this.#database = null;
+    await database.remove();
+  }
+
+  #skipStatistics(): void {
+    if (!this.#hasSkippedStatistics)
+      printNote("Skipped the dump's query planner statistics. Run ANALYZE to rebuild them.");
+    this.#hasSkippedStatistics = true;
   }
 }
 
-function isDropTable(sql: string): boolean {
-  const { verb, tokens } = readSqlShape(sql, 3);
-  return verb === "DROP" && tokens.keyword(1) === "TABLE";
+/** True if the part needs a transaction. A single statement does not, and INSERTs that share a commit may succeed in part. */
+function isAtomic({ group, hasBegun }: Part): boolean {
+  return hasBegun || group.isMigration;
 }
 
-function isRenaming(sql: string): boolean {
-  return /\brename\s+to\b/i.test(sql) && readSqlShape(sql, 3).verb === "ALTER";
+function writes({ sql }: ScriptStatement): boolean {
+  return isWrite(checkStatement(sql));
 }
 
-/**
- * Yields the complete lines of each input chunk with their original line endings. readline would normalize the endings, even
- * inside string literals.
- */
-async function* readLines(input: AsyncIterable<Buffer>): AsyncGenerator<readonly string[], void> {
-  let line = "";
-  for await (const piece of decodeChunks(input)) {
-    const lines: string[] = [];
-    for (const part of piece.split(/(?<=\n)/)) {
-      line += part;
-      if (!part.endsWith("\n")) continue;
-      lines.push(line);
-      line = "";
-    }
-    yield lines;
-  }
-  if (line !== "") yield [line];
+/** True if a statement only affects others, and so has no result worth printing. */
+function isFrame({ sql }: ScriptStatement): boolean {
+  return parseScopedPragma(sql) !== null || parseControl(sql) !== null;
 }
 
-async function* decodeChunks(input: AsyncIterable<Buffer>): AsyncGenerator<string, void> {
-  const decoder = new TextDecoder("utf-8", { fatal: true });
-  try {
-    for await (const bytes of input) yield decoder.decode(bytes, { stream: true });
-    yield decoder.decode();
-  } catch (error) {
-    throw error instanceof TypeError ? notUtf8(error) : error;
-  }
+function shown(statements: readonly ScriptStatement[], { results }: Outcome): Outcome["results"] {
+  return statements.flatMap((statement, nth) => (isFrame(statement) ? [] : (results[nth] ?? [])));
+}
+
+function refuseUnsupported({ sql, line }: ScriptStatement): void {
+  const [dotCommand] = /^\.[a-z]+/.exec(sql) ?? [];
+  if (dotCommand !== undefined)
+    throw new UsageError(
+      `${dotCommand} only works at the interactive prompt: run \`trivet sql\` without a statement`,
+    );
+  if (!/^pragma\s+writable_schema\b/i.test(sql)) return;
+  const message = "PRAGMA writable_schema is not supported. Dumps use it to create virtual tables (FTS5).";
+  const advice =
+    "To load the database file instead of a dump, run `trivet restore old.db`. This replaces all existing data.";
+  throw atLine(line, new TrivetError("pragma", `${message}\n${advice}`));
+}
+
+/** True unless the error proves that nothing was applied, as it does if no agent was reached, or if a query was cancelled. */
+function isInDoubt({ code }: TrivetError): boolean {
+  return code !== "unreachable" && code !== "query-timeout" && errorTraits(code).outcome === "unknown";
+}
+
+function inDoubt(firstLine: number, lastLine: number, cause: TrivetError): TrivetError {
+  const lines = firstLine === lastLine ? `line ${firstLine}` : `lines ${firstLine} to ${lastLine}`;
+  return new TrivetError(cause.code, `The outcome of ${lines} is unknown.\n${cause.message}`, { cause });
+}
+
+function atLine(line: number, cause: unknown): unknown {
+  if (line < 2 || !isTrivetError(cause)) return cause;
+  return new TrivetError(cause.code, `Near line ${line}: ${cause.message}`, { cause });
 }

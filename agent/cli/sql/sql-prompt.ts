@@ -10,8 +10,8 @@ import { printData, printLines, printNote, UsageError } from "../command.ts";
 import { SQL_MODES, type SqlMode } from "../sql-mode.ts";
 import { fetchBackup } from "../whole-database.ts";
 import { HranaConnection } from "./hrana-connection.ts";
-import { printOwn, runAndPrint, type SqlShell } from "./sql-shell.ts";
-import { isBlankSql, splitStatements } from "./sql-text.ts";
+import { ScriptSplitter } from "./read-script.ts";
+import { runAndPrint, type SqlShell } from "./sql-shell.ts";
 
 const PROMPT = "trivet> ";
 /** As in psql, an asterisk marks an open transaction. */
@@ -59,7 +59,7 @@ export class SqlPrompt {
 
   constructor(shell: SqlShell) {
     this.#shell = shell;
-    this.#connection = new HranaConnection(shell.client);
+    this.#connection = shell.connection;
     this.#terminal = createInterface({
       input: process.stdin,
       output: process.stdout,
@@ -96,10 +96,10 @@ export class SqlPrompt {
     return this.#connection.isInTransaction ? PROMPT_IN_TRANSACTION : PROMPT;
   }
 
-  /** Resolves with the first column of a query's result. */
+  /** Resolves with the first column of a query's result. It has its own connection, so that a timeout cannot end the user's transaction. */
   async #list(sql: string, signal?: AbortSignal): Promise<readonly string[]> {
-    const { results } = await this.#shell.client.run({ statements: [sql], isTransaction: false }, signal);
-    return results.flatMap(({ values = [] }) => values.map(([value]) => String(value)));
+    const { values = [] } = await new HranaConnection(this.#shell.client).runOne(sql, signal);
+    return values.map(([value]) => String(value));
   }
 
   /** Handles tab completion. If the cluster does not respond, it offers nothing and leaves the error for the next statement to report. */
@@ -119,18 +119,14 @@ export class SqlPrompt {
     const name = ALIASES.get(word.toLowerCase()) ?? word;
     if (this.#pending === "" && name.startsWith("."))
       return this.#runDotCommand(name, after.replace(/;\s*$/, "").trim());
-    const { statements, rest } = splitStatements(`${this.#pending}${line}\n`);
-    this.#pending = isBlankSql(rest) ? "" : rest;
+    const splitter = new ScriptSplitter();
+    const statements = splitter.add(`${this.#pending}${line}\n`);
+    this.#pending = splitter.isWithinStatement ? splitter.rest : "";
     const running = new AbortController();
     this.#running = running;
-    for (const sql of statements)
-      if (!running.signal.aborted) await this.#run(sql, running.signal).catch(printError);
+    for (const { sql } of statements)
+      if (!running.signal.aborted) await runAndPrint(this.#shell, sql, running.signal).catch(printError);
     this.#running = null;
-  }
-
-  async #run(sql: string, signal: AbortSignal): Promise<void> {
-    if (this.#connection.isNeededFor(sql)) printOwn(this.#shell, await this.#connection.run([sql], signal));
-    else await runAndPrint(this.#shell, { statements: [sql], isTransaction: false }, signal);
   }
 
   async #runDotCommand(name: string, operand: string): Promise<void> {

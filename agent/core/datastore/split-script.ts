@@ -14,7 +14,8 @@ export const LOAD_AS_DATABASE =
 
 /** The error for SQL that is not UTF-8. Decoding such SQL anyway would silently lose characters. */
 export function notUtf8(cause: unknown): TrivetError {
-  const message = "The SQL is not UTF-8. Convert it first: `iconv -f WINDOWS-1252 -t UTF-8 FILE`.";
+  const message =
+    "The SQL is not UTF-8. Convert it first, with `iconv -f UTF-16 -t UTF-8 FILE` if Windows has saved it as Unicode, or else with `-f WINDOWS-1252`.";
   return new TrivetError("not-loadable", message, { cause });
 }
 
@@ -37,7 +38,8 @@ export function splitScript(script: string): readonly string[] {
     );
   }
   const all = splitStatements(tokens);
-  const statements = all.length > STATEMENTS_MAX ? joinInserts(all) : all;
+  const statements =
+    all.length > STATEMENTS_MAX ? joinInserts(all.map((sql) => ({ sql }))).map(({ sql }) => sql) : all;
   if (all.some((sql) => /^pragma\s+writable_schema\b/i.test(sql))) {
     throw new TrivetError(
       "not-loadable",
@@ -79,15 +81,17 @@ const JOINED_LENGTH_MAX = 64 * 1024;
 const PLAIN_WORDS = /^(?:as|cast|char|false|null|replace|text|true|unistr)$/i;
 
 /** Merges consecutive INSERTs that target the same table. A dump has one INSERT per row, so it can exceed `STATEMENTS_MAX`. */
-export function joinInserts(statements: readonly string[]): string[] {
-  const joined: string[] = [];
+export function joinInserts<Statement extends { readonly sql: string }>(
+  statements: readonly Statement[],
+): Statement[] {
+  const joined: Statement[] = [];
   let last = "";
-  for (const sql of statements) {
-    const insert = readInsert(sql);
-    const before = joined.at(-1) ?? "";
-    if (insert !== null && insert.head === last && before.length + insert.rows.length < JOINED_LENGTH_MAX)
-      joined[joined.length - 1] = `${before},${insert.rows}`;
-    else joined.push(insert === null ? sql : insert.head + insert.rows);
+  for (const statement of statements) {
+    const insert = readInsert(statement.sql);
+    const before = joined.at(-1);
+    if (before && insert?.head === last && before.sql.length + insert.rows.length < JOINED_LENGTH_MAX)
+      joined[joined.length - 1] = { ...before, sql: `${before.sql},${insert.rows}` };
+    else joined.push(insert === null ? statement : { ...statement, sql: insert.head + insert.rows });
     last = insert?.head ?? "";
   }
   return joined;

@@ -70,7 +70,7 @@ export async function selectRows(
   return result.values;
 }
 
-/** The read consistency levels, which match rqlite's. docs/sql.md explains the cost of each. */
+/** The read consistency levels, which match rqlite's. docs/http.md explains the cost of each. */
 export const READ_LEVELS = ["none", "weak", "linearizable", "strong"] as const;
 /**
  * The extra level `applied` is for internal use. It reads the databases immediately, even while the log is being replayed after startup. In

@@ -24,11 +24,15 @@ import { Site } from "./site.ts";
 import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
 
 const SITES_AT_ONCE = 16;
-const TABLE = object({
-  columns: v.array(v.string()),
-  types: v.exactOptional(v.array(v.string())),
-  values: v.array(v.array(v.nullable(v.union([v.string(), v.number(), v.bigint(), v.boolean()])))),
-});
+const CELL = v.union([
+  v.string(),
+  v.number(),
+  v.bigint(),
+  v.boolean(),
+  v.tuple([v.number()]),
+  v.instance(Uint8Array),
+]);
+const TABLE = object({ columns: v.array(v.string()), values: v.array(v.array(v.nullable(CELL))) });
 
 export const NODE_FLAG: FlagSpec = {
   name: "node",
@@ -141,13 +145,7 @@ async function printTables(
     exitCode = EXIT_CODE.failed;
     return [];
   });
-  if (first !== undefined)
-    printData(
-      formatResult(
-        { columns: ["SITE", ...first.columns], types: ["text", ...(first.types ?? [])], values },
-        mode,
-      ),
-    );
+  if (first !== undefined) printData(formatResult({ columns: ["SITE", ...first.columns], values }, mode));
   return exitCode;
 }
 

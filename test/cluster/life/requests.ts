@@ -148,7 +148,7 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
     t.match(await load(dump(["1,'a'", "1,'twice'"])), {
       code: 1,
       stdout: "",
-      stderr: /Statement 3 of 6 failed, so the transaction was rolled back.*UNIQUE constraint/,
+      stderr: /Near line 5: The transaction was rolled back: UNIQUE constraint/,
     });
     t.match(await errorOf(third, "INSERT INTO sale VALUES (1, '')"), /no such table/);
     const latin = Buffer.from(dump(["1,'Zürich'"]), "latin1");

@@ -2,7 +2,6 @@ import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { HranaSession } from "../../harness/clients/hrana-session.ts";
-import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
@@ -69,7 +68,8 @@ await t.test("savepoints work as in SQLite, whatever their names", async (t) => 
   t.strictSame(await ask("SELECT count(*) FROM sale"), [["0"]]);
   await till.run("RELEASE SAVEPOINT command");
   t.strictSame(await ask("SELECT what FROM sale ORDER BY id"), [["a"], ["d"]]);
-  await t.rejects(till.run("COMMIT"), /no transaction is active/);
+  await t.rejects(till.run("COMMIT"), /cannot commit - no transaction is active/);
+  await t.rejects(till.run("ROLLBACK"), /cannot rollback - no transaction is active/);
 });
 
 await t.test(
@@ -84,6 +84,11 @@ await t.test(
     await t.rejects(till.run("DELETE FROM sale"), ABORTED);
     await t.rejects(till.run("COMMIT"), ABORTED);
     t.strictSame(await till.run("ROLLBACK", "SELECT count(*) FROM sale"), [["3"]]);
+    await t.rejects(
+      till.run("ROLLBACK"),
+      /no transaction is active/,
+      "only the first one follows the failed COMMIT",
+    );
   },
 );
 
@@ -165,59 +170,50 @@ await t.test("a request with an old baton ends the transaction", async (t) => {
   await t.rejects(till.run("SELECT 1"), /Invalid baton/);
 });
 
-await t.test("a string may hold a migration, which is atomic, and a captured table follows it", async (t) => {
-  await ask(
-    "CREATE TABLE line (sale REFERENCES sale ON DELETE CASCADE); INSERT INTO line SELECT id FROM sale",
-  );
-  t.match(await first.post("/stream/capture", '{"table": "sale"}'), { status: 200 });
-  t.match(await first.execute(["SELECT 1", "CREATE TABLE half (a); CREATE TABLE line (a);"]), {
-    results: [{ code: "undone" }, { error: /already exists/ }],
-  });
-  t.match(await first.execute(["CREATE TABLE half (a); INSERT INTO half VALUES (1), (2); -- done"]), {
-    results: [{ rows_affected: 2 }],
-  });
-  t.match(await first.query("SELECT 1; SELECT count(*) FROM half", "linearizable"), {
-    results: [{ values: [[2]] }],
-  });
-
-  const rebuild = (rows: string) => [
-    ...["PRAGMA foreign_keys = OFF", "BEGIN", "CREATE TABLE next (id INTEGER PRIMARY KEY, what, cents)"],
-    ...[
-      `INSERT INTO next SELECT id, what, 250 FROM sale WHERE ${rows}`,
-      "DROP TABLE sale",
-      "ALTER TABLE next RENAME TO sale",
-    ],
-  ];
-  await t.rejects(ask(...rebuild("id > 1"), "COMMIT"), {
-    code: "SQLITE_CONSTRAINT",
-    message: /missing row in sale/,
-  });
-  const tool = connect();
-  for (const sql of rebuild("true")) await Promise.all([tool.run(sql), ask("SELECT count(*) FROM sale")]);
-  t.strictSame(await tool.run("PRAGMA foreign_key_check"), []);
-  t.strictSame(await tool.run("COMMIT", "PRAGMA foreign_keys"), [["0"]]);
-  t.strictSame(await ask("PRAGMA foreign_keys"), [["1"]]);
-  t.strictSame(await ask("INSERT INTO sale VALUES (9, 'after', 420)", "SELECT count(*) FROM line"), [["3"]]);
-  const { body } = await fetch(`${first.url}/stream?from=0`, { signal: AbortSignal.timeout(DEADLINE_MS) });
-  let stream = "";
-  for await (const piece of body ?? []) {
-    stream += Buffer.from(piece);
-    if (stream.includes("after")) break;
-  }
-  t.match(stream, /reset.*cents.*"after".*420/s);
-});
-
 await t.test(
-  "trivet sql runs a script's savepoints, and the queries of a transaction that it rolls back",
+  "a request's string may hold a migration, which is atomic, and a captured table follows it",
   async (t) => {
-    const sql = (input: string) => runTrivet(["sql", "--api", first.url, "--mode", "csv"], { input });
-    t.match(await sql("BEGIN; DELETE FROM half; SELECT count(*) AS n FROM half; ROLLBACK;"), {
-      code: 0,
-      stdout: "n\n0\n",
+    await ask(
+      "CREATE TABLE line (sale REFERENCES sale ON DELETE CASCADE); INSERT INTO line SELECT id FROM sale",
+    );
+    t.match(await first.post("/stream/capture", '{"table": "sale"}'), { status: 200 });
+    t.match(await first.execute(["SELECT 1", "CREATE TABLE half (a); CREATE TABLE line (a);"]), {
+      results: [{ code: "undone" }, { error: /already exists/ }],
     });
-    const script =
-      "BEGIN; INSERT INTO half VALUES (3); SAVEPOINT a; DELETE FROM half; ROLLBACK TO a; COMMIT; SELECT sum(a) AS n FROM half;";
-    t.match(await sql(script), { code: 0, stdout: "n\n6\n" });
+    t.match(await first.execute(["CREATE TABLE half (a); INSERT INTO half VALUES (1), (2); -- done"]), {
+      results: [{ rows_affected: 2 }],
+    });
+    t.match(await first.query("SELECT 1; SELECT count(*) FROM half", "linearizable"), {
+      results: [{ values: [[2]] }],
+    });
+
+    const rebuild = (rows: string) => [
+      ...["PRAGMA foreign_keys = OFF", "BEGIN", "CREATE TABLE next (id INTEGER PRIMARY KEY, what, cents)"],
+      ...[
+        `INSERT INTO next SELECT id, what, 250 FROM sale WHERE ${rows}`,
+        "DROP TABLE sale",
+        "ALTER TABLE next RENAME TO sale",
+      ],
+    ];
+    await t.rejects(ask(...rebuild("id > 1"), "COMMIT"), {
+      code: "SQLITE_CONSTRAINT",
+      message: /missing row in sale/,
+    });
+    const tool = connect();
+    for (const sql of rebuild("true")) await Promise.all([tool.run(sql), ask("SELECT count(*) FROM sale")]);
+    t.strictSame(await tool.run("PRAGMA foreign_key_check"), []);
+    t.strictSame(await tool.run("COMMIT", "PRAGMA foreign_keys"), [["0"]]);
+    t.strictSame(await ask("PRAGMA foreign_keys"), [["1"]]);
+    t.strictSame(await ask("INSERT INTO sale VALUES (9, 'after', 420)", "SELECT count(*) FROM line"), [
+      ["3"],
+    ]);
+    const { body } = await fetch(`${first.url}/stream?from=0`, { signal: AbortSignal.timeout(DEADLINE_MS) });
+    let stream = "";
+    for await (const piece of body ?? []) {
+      stream += Buffer.from(piece);
+      if (stream.includes("after")) break;
+    }
+    t.match(stream, /reset.*cents.*"after".*420/s);
   },
 );
 
@@ -241,7 +237,7 @@ await t.test(
     await t.rejects(till.run("COMMIT"), { ...ABORTED, message: /leader has changed/ });
     t.strictSame(
       await till.run("BEGIN", "DELETE FROM half WHERE a = 1", "COMMIT", "SELECT sum(a) FROM half"),
-      [["5"]],
+      [["2"]],
     );
   },
 );

@@ -360,7 +360,10 @@ t.test("trivet sql runs statements and prints their rows", async (t) => {
     ].join("\n"),
   );
   const json = await runTrivet(["sql", "--json", ...api, "SELECT max(id) AS id FROM sale"]);
-  t.equal(json.stdout, '{"results":[{"columns":["id"],"types":[""],"values":[[9007199254740993]]}]}\n');
+  t.equal(
+    json.stdout,
+    '{"results":[{"columns":["id"],"types":["integer"],"values":[[9007199254740993]]}]}\n',
+  );
   t.match(await runTrivet(["sql", ...api, "SELECT * FROM nowhere"]), {
     code: 1,
     stdout: "",
@@ -396,7 +399,7 @@ t.test("trivet sql takes statements from standard input, and stops at the first 
   t.equal(count.stdout, "n\n-\n2\n1 row\n", "the last one needs no semicolon");
   t.match(await runTrivet(["sql", ...api], { input: "  -- nothing\n" }), { code: 0, stdout: "" });
   const wrong = await runTrivet(["sql", ...api], { input: "SELECT 1;\n\nSELECT\n nope;\nSELECT 2;\n" });
-  t.match(wrong, { code: 1, stderr: "trivet: Near line 4: no such column: nope\n" });
+  t.match(wrong, { code: 1, stderr: "trivet: Near line 3: no such column: nope\n" });
   const afterInsert = await runTrivet(["sql", ...api], {
     input: "\nINSERT INTO a VALUES (4);\nSELECT nope;\n",
   });
@@ -415,7 +418,7 @@ t.test("trivet sql passes its input on unchanged, whatever the line endings", as
   const wrong = "SELECT '\r\n\r';\r\nSELECT\r\n nope;\r\nSELECT 2;";
   t.match(await runTrivet(["sql", ...api], { input: wrong }), {
     code: 1,
-    stderr: "trivet: Near line 4: no such column: nope\n",
+    stderr: "trivet: Near line 3: no such column: nope\n",
   });
 });
 

@@ -73,7 +73,11 @@ t.test("trivet sql does not retry a hung or busy agent for each statement", asyn
   });
   const ready = await agent(t, (incoming, outgoing) => {
     incoming.resume();
-    outgoing.end('{"session": 1, "results": [{"rows_affected": 1}]}');
+    const changed = { cols: [], rows: [], affected_row_count: 1, last_insert_rowid: null };
+    const results = [{ result: { step_results: [changed], step_errors: [null] } }, { is_autocommit: true }];
+    outgoing.end(
+      JSON.stringify({ session: 1, baton: null, results: results.map((response) => ({ response })) }),
+    );
   });
   // Use UPDATE, because INSERTs would be batched into one request.
   const input = "UPDATE a SET b = 1;\n".repeat(9);

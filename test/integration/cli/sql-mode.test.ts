@@ -6,36 +6,35 @@ import { needPrograms } from "../../harness/programs.ts";
 
 needPrograms("sqlite3");
 
-const AWKWARD: readonly (readonly [sql: string, value: unknown, type: string])[] = [
-  ["NULL", null, ""],
-  ["''", "", "text"],
-  ["'NULL'", "NULL", "text"],
-  ["' a'", " a", "text"],
-  ["'a '", "a ", "text"],
-  ["'a,b;c'", "a,b;c", "text"],
-  ["'a;b|c#\\'", "a;b|c#\\", "text"],
-  [`'"it''s"'`, `"it's"`, "text"],
-  ["'two\nlines'", "two\nlines", "text"],
-  ["'Zoë 😀'", "Zoë 😀", "text"],
-  ["'007'", "007", "text"],
-  ["'1e3'", "1e3", "text"],
-  ["9223372036854775807", 9223372036854775807n, "integer"],
-  ["-5", -5, "integer"],
-  ["5.0", 5, "real"],
-  ["-0.5", -0.5, "real"],
-  ["0.0001", 0.0001, "real"],
-  ["3e-7", 3e-7, "real"],
-  ["1e14", 1e14, "real"],
-  ["1e100", 1e100, "real"],
-  ["2.5e20", 250000000000000000000n, "real"],
-  ["9e999", Number.POSITIVE_INFINITY, "real"],
-  ["-9e999", Number.NEGATIVE_INFINITY, "real"],
+const AWKWARD: readonly (readonly [sql: string, value: unknown])[] = [
+  ["NULL", null],
+  ["''", ""],
+  ["'NULL'", "NULL"],
+  ["' a'", " a"],
+  ["'a '", "a "],
+  ["'a,b;c'", "a,b;c"],
+  ["'a;b|c#\\'", "a;b|c#\\"],
+  [`'"it''s"'`, `"it's"`],
+  ["'two\nlines'", "two\nlines"],
+  ["'Zoë 😀'", "Zoë 😀"],
+  ["'007'", "007"],
+  ["'1e3'", "1e3"],
+  ["9223372036854775807", 9223372036854775807n],
+  ["-5", -5],
+  ["5.0", [5]],
+  ["-0.5", [-0.5]],
+  ["0.0001", [0.0001]],
+  ["3e-7", [3e-7]],
+  ["1e14", [1e14]],
+  ["1e100", [1e100]],
+  ["2.5e20", [2.5e20]],
+  ["9e999", [Number.POSITIVE_INFINITY]],
+  ["-9e999", [Number.NEGATIVE_INFINITY]],
 ];
 
 t.test("awkward values look as sqlite3 prints them", async (t) => {
   const answer = {
     columns: AWKWARD.map((_, nth) => (nth === 0 ? "the first" : `c${nth % 5}`)),
-    types: AWKWARD.map(([, , type]) => type),
     values: [AWKWARD.map(([, value]) => value), AWKWARD.map(([, value]) => value)],
   };
   const select = `SELECT ${AWKWARD.map(([sql], nth) => `${sql} AS "${answer.columns[nth]}"`)}`;

@@ -2,8 +2,6 @@ import { mkdtemp, readFile, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t, { type Test } from "tap";
-import { SqlScript } from "../../../agent/cli/sql/sql-script.ts";
-import { splitStatements } from "../../../agent/cli/sql/sql-text.ts";
 import { decodeScript, splitScript } from "../../../agent/core/datastore/split-script.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
 import { runQuery } from "../../harness/store/query.ts";
@@ -348,16 +346,14 @@ t.test(
   },
 );
 
-/** Runs a script as `trivet sql` does. */
+/** Runs a script as `POST /db/load` does. */
 async function runScript(t: Test, text: string): Promise<void> {
-  const script = new SqlScript(() => undefined);
-  const requests = splitStatements(text).statements.map((sql) => script.take(sql));
-  for (const request of [...requests, script.end()]) {
-    if (request === null) continue;
-    const results = await send(request.statements, { transaction: request.isTransaction });
-    const failed = results.find(({ kind }) => kind === "error");
-    t.equal(failed, undefined, text.slice(0, 60));
-  }
+  const results = await send(splitScript(text), { transaction: true });
+  t.equal(
+    results.find(({ kind }) => kind === "error"),
+    undefined,
+    text.slice(0, 60),
+  );
 }
 
 t.test("a script that is consistent at its end loads, and so does its dump", async (t) => {
@@ -377,9 +373,7 @@ t.test("a script that is consistent at its end loads, and so does its dump", asy
     const drops = [...dump.matchAll(/^CREATE TABLE (\[.*?\])/gm)].map(([, name]) => `DROP TABLE ${name};`);
     const empty = `PRAGMA foreign_keys=OFF; ${drops.join(" ")}`;
     await runScript(t, empty);
-    if (sample === "northwind") await runScript(t, dump);
-    // Load it as `POST /db/load` does.
-    else t.notMatch(await send(splitScript(dump), { transaction: true }), { 0: { kind: "error" } });
+    await runScript(t, dump);
     t.strictSame(await ask(t, sampleCounts(sample)), [[rows]], "from its dump");
     await runScript(t, empty);
   }

@@ -50,6 +50,22 @@ t.test("in CSV, text that a spreadsheet would run stays text, and numbers stay n
   t.strictSame(fields("raw-csv", ["=1+1", "-2+3"]), ["=name", "=1+1", "-2+3"]);
 });
 
+t.test("a result in parts is one JSON array, has one CSV header, and counts all of its rows", async (t) => {
+  const inParts = (mode: "json" | "csv" | "table") => [
+    ...formatResult({ columns: ["n"], values: [[1], [[2]]] }, mode, { rowsBefore: 0, isLast: false }),
+    ...formatResult({ columns: ["n"], values: [[Uint8Array.of(97, 98)]] }, mode, {
+      rowsBefore: 2,
+      isLast: true,
+    }),
+  ];
+  t.equal(inParts("json").join(""), '[{"n":1},\n{"n":2.0},{"n":"YWI="}]');
+  t.strictSame(inParts("csv"), ["n", "1", "2.0", "YWI="]);
+  t.strictSame(
+    inParts("table").filter((line) => line.includes("row")),
+    ["3 rows"],
+  );
+});
+
 t.test("only the modes for humans print anything for a write", async (t) => {
   t.strictSame([formatResult(write, "csv"), formatResult(write, "json")], [[], []]);
   for (const mode of ["table", "line"] as const) t.strictSame(formatResult(write, mode), ["2 rows affected"]);

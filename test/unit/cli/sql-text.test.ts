@@ -1,80 +1,8 @@
 import t from "tap";
 import { completeNames } from "../../../agent/cli/sql/sql-prompt.ts";
-import { isBlankSql, StatementSplitter, splitStatements } from "../../../agent/cli/sql/sql-text.ts";
 import { printable } from "../../../agent/platform/text/text.ts";
 import { cutToWidth, drawTable } from "../../../agent/platform/text/text-table.ts";
 import { fc } from "../../harness/fast-check.ts";
-
-t.test("splitStatements() ends statements where SQLite does", async (t) => {
-  const cases: readonly (readonly [string, readonly string[], string])[] = [
-    ["", [], ""],
-    ["SELECT 1", [], "SELECT 1"],
-    ["SELECT 1; SELECT 2;\nSELECT", ["SELECT 1", "SELECT 2"], "\nSELECT"],
-    [";;; SELECT 1;", ["SELECT 1"], ""],
-    ["SELECT ';', \";\", `;`, [;];", ["SELECT ';', \";\", `;`, [;]"], ""],
-    ["SELECT 'it''s;';", ["SELECT 'it''s;'"], ""],
-    ["SELECT 'open;", [], "SELECT 'open;"],
-    ["SELECT 1 -- a;\n;", ["SELECT 1 -- a;"], ""],
-    ["SELECT 1 /* ; */; /* open ;", ["SELECT 1 /* ; */"], " /* open ;"],
-    [
-      "CREATE TEMP TRIGGER a AFTER INSERT ON b BEGIN SELECT CASE 1 WHEN 1 THEN 2 END; SELECT 3; END; SELECT 4;",
-      [
-        "CREATE TEMP TRIGGER a AFTER INSERT ON b BEGIN SELECT CASE 1 WHEN 1 THEN 2 END; SELECT 3; END",
-        "SELECT 4",
-      ],
-      "",
-    ],
-    [
-      "CREATE TRIGGER a AFTER INSERT ON b BEGIN SELECT 1;",
-      [],
-      "CREATE TRIGGER a AFTER INSERT ON b BEGIN SELECT 1;",
-    ],
-    ["CREATE TABLE trigger_log (x); END;", ["CREATE TABLE trigger_log (x)", "END"], ""],
-  ];
-  for (const [text, statements, rest] of cases) t.same(splitStatements(text), { statements, rest }, text);
-});
-
-t.test("splitStatements() loses nothing, however the text is split", async (t) => {
-  const piece = fc.constantFrom(
-    "SELECT",
-    " ",
-    "'",
-    '"',
-    "--",
-    "/*",
-    "*/",
-    ";",
-    "\n",
-    "x",
-    "[",
-    "]",
-    "`",
-    "END",
-  );
-  const isWhole = (pieces: readonly string[], at: number): boolean => {
-    const text = pieces.join("");
-    const cut = at % (text.length + 1);
-    const first = splitStatements(text.slice(0, cut));
-    const second = splitStatements(first.rest + text.slice(cut));
-    const whole = splitStatements(text);
-    // Skip splits inside a comment's two opening characters, where the comment may swallow a semicolon.
-    if (/[-/*]$/.test(text.slice(0, cut))) return true;
-    return JSON.stringify([...first.statements, ...second.statements]) === JSON.stringify(whole.statements);
-  };
-  await t.resolves(fc.assert(fc.property(fc.array(piece), fc.nat(), isWhole), { numRuns: 2000 }));
-  const isSameByLine = (pieces: readonly string[]): boolean => {
-    const text = pieces.join("");
-    const splitter = new StatementSplitter();
-    const statements = text.split(/(?<=\n)/).flatMap((line) => splitter.take(line));
-    return JSON.stringify({ statements, rest: splitter.rest }) === JSON.stringify(splitStatements(text));
-  };
-  await t.resolves(fc.assert(fc.property(fc.array(piece), isSameByLine), { numRuns: 2000 }));
-});
-
-t.test("isBlankSql() ignores comments", async (t) => {
-  for (const text of ["", " \n", "-- a", "/* a */ -- b\n"]) t.ok(isBlankSql(text));
-  for (const text of [";", "a", "'a"]) t.notOk(isBlankSql(text));
-});
 
 t.test("printable() neutralizes all terminal control sequences", async (t) => {
   const control = /[\p{Cc}\p{Bidi_Control}]/u;

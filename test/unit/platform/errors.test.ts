@@ -12,7 +12,7 @@ function codesWhere(holds: (traits: ErrorTraits) => boolean): readonly string[] 
   return (Object.keys(ERRORS) as ErrorCode[]).filter((code) => holds(errorTraits(code))).sort();
 }
 
-t.test("the HTTP status of each code keeps the promise of docs/sql.md", async (t) => {
+t.test("the HTTP status of each code keeps the promise of docs/http.md", async (t) => {
   const unsafeToRetry = codesWhere(({ http, outcome }) => http === 503 && outcome !== "not-done");
   t.strictSame(unsafeToRetry, [], "503 means that nothing was changed");
   const certain = codesWhere(({ http, outcome }) => http === 504 && outcome !== "unknown");

@@ -116,11 +116,11 @@ function needsNoRewrite(check: SqlCheck, statement: SqlStatement | undefined): b
 }
 
 /** True for DELETE FROM sqlite_sequence. A dump contains this statement if the database has ever had an AUTOINCREMENT table. */
-function clearsSequences(check: SqlCheck): boolean {
+export function clearsSequences(check: SqlCheck): boolean {
   return check.ok && check.traits.verb === "DELETE" && check.traits.table === "sqlite_sequence";
 }
 
-function createsSequences(statements: readonly SqlStatement[]): boolean {
+export function createsSequences(statements: readonly Pick<SqlStatement, "sql">[]): boolean {
   return statements.some(({ sql }) => /\bautoincrement\b/i.test(sql));
 }
 
@@ -229,7 +229,10 @@ function createdTable(tokens: SqlTokens): string {
 }
 
 /** True if the statements look like a dump: they create or replace tables with foreign keys, then insert rows, and delete no rows. */
-function isDump(statements: readonly SqlStatement[], checks: readonly SqlCheck[]): boolean {
+export function isDump(
+  statements: readonly Pick<SqlStatement, "sql">[],
+  checks: readonly SqlCheck[],
+): boolean {
   const hasKeys = (check: SqlCheck, nth: number): boolean =>
     check.ok && check.traits.mayChangeSchema && /\breferences\b/i.test(statements[nth]?.sql ?? "");
   const first = checks.findIndex(hasKeys);
