@@ -49,7 +49,9 @@ nav:
           - Brokers: brokers.md
           - The first real board: first-board.md
       - Data:
-          - SQL and HTTP: sql.md
+          - SQL: sql.md
+          - SQL over HTTP: http.md
+          - Objects and watches: objects.md
           - CSV files: csv.md
           - The stream: stream.md
           - MQTT for devices: devices.md
