@@ -53,7 +53,7 @@ export class ScriptRunner {
       for await (const statements of readScript(text === undefined ? process.stdin : [Buffer.from(text)])) {
         for (const statement of statements) await this.#take(statement);
         // The next statements may be slow to arrive.
-        if (!this.#isInTransaction && this.#part?.group.isOpen === false) await this.#send();
+        if (!this.#isPartOpen) await this.#send();
       }
       if (!this.#isInTransaction) await this.#send();
       if (this.#isInTransaction || this.#shell.connection.isInTransaction)
@@ -105,12 +105,19 @@ export class ScriptRunner {
     if (part.bytes > REQUEST_BYTES_MAX && isAtomic(part)) await this.#runLocally(part);
   }
 
+  /** True if the part must wait for more statements. */
+  get #isPartOpen(): boolean {
+    return this.#isInTransaction || this.#isInMigration || this.#part?.group.isOpen === true;
+  }
+
+  /** With foreign keys off, the rows may be consistent only after the last of several transactions. */
+  get #isInMigration(): boolean {
+    return this.#areKeysOff && this.#part !== null && isAtomic(this.#part);
+  }
+
   #belongsToPart(sql: string): boolean {
-    const part = this.#part;
-    if (part === null || this.#isInTransaction) return part !== null;
-    // With foreign keys off, the rows may be consistent only after the last of several transactions.
-    if (this.#areKeysOff && isAtomic(part)) return !setsForeignKeys(sql);
-    return part.group.add(sql);
+    if (this.#isInTransaction) return true;
+    return this.#isInMigration ? !setsForeignKeys(sql) : this.#part?.group.add(sql) === true;
   }
 
   async #send(): Promise<void> {
@@ -154,6 +161,8 @@ export class ScriptRunner {
     }
     if (isInDoubt(error)) throw inDoubt(part.firstLine, part.lastLine, error);
     await connection.rollBack();
+    // The plan for a dump turns foreign keys off, and has not got as far as turning them on again.
+    if (!this.#areKeysOff) await connection.run(["PRAGMA foreign_keys = ON"]);
     if (isOwn && isTrivetError(error, "too-large", "body-too-large")) return this.#upload(part);
     if (isOwn && error.code === "transaction-aborted" && attempt < ATTEMPTS_MAX)
       return this.#runTransaction(part, attempt + 1);

@@ -55,6 +55,8 @@ await t.test("while foreign keys are off, several transactions commit as one", a
   const script = (parent: number) => [
     "PRAGMA foreign_keys = OFF;",
     "BEGIN; INSERT INTO line VALUES (20, 1); COMMIT;",
+    // What follows arrives in a later read.
+    `-- ${"x".repeat(200_000)}`,
     "BEGIN; DELETE FROM sale; ROLLBACK;",
     `INSERT INTO sale VALUES (${parent});`,
     "PRAGMA foreign_keys = ON;",
@@ -81,6 +83,17 @@ await t.test("a dump loads as Python writes it, and with more statements than a 
   t.equal(code, 1);
   t.match(stderr, /^Skipped the dump's query planner statistics[^\n]*\ntrivet: Near line 5009: FOREIGN KEY/);
   t.equal(await selectOne("SELECT count(*) FROM book"), 5_000);
+});
+
+await t.test("foreign keys are on again after a dump that has too many tokens for one request", async (t) => {
+  const row = `INSERT INTO page VALUES (NULL, ${Array(100).fill(0).join("+")});`;
+  const dump = [
+    "BEGIN;",
+    "CREATE TABLE page (shelf REFERENCES shelf, n);",
+    ...Array(2_000).fill(row),
+    "COMMIT;",
+  ];
+  t.match(await run([...dump, "PRAGMA foreign_keys;"]), { code: 0, stdout: "foreign_keys\n1\n" });
 });
 
 await t.test("a script that is wrong as a whole changes nothing", async (t) => {

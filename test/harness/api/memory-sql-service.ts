@@ -67,7 +67,8 @@ export class MemorySqlService implements SqlService {
       const columns = Object.keys(rows[0] ?? {});
       return { kind, columns, types: columns.map(() => ""), values: rows.map((row) => Object.values(row)) };
     } catch (error) {
-      if (error instanceof sqlite.SQLite3Error) return { kind: "error", code: "sql", message: error.message };
+      if (error instanceof sqlite.SQLite3Error)
+        return { kind: "error", code: "sql-error", message: error.message };
       throw error;
     }
   }

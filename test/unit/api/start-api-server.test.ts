@@ -30,7 +30,7 @@ t.test("the API runs SQL in rqlite's formats", async (t) => {
   );
   t.same(sql.lastOptions, { transaction: true, session: null, timeoutMs: 2000 });
   const refused = await post(`${url}/db/execute`, '["INSERT INTO nowhere VALUES(1)"]');
-  t.match(refused.text, /^\{"results":\[\{"error":"no such table: nowhere","code":"sql"\}\]\}$/);
+  t.match(refused.text, /^\{"results":\[\{"error":"no such table: nowhere","code":"sql-error"\}\]\}$/);
   t.same(await post(`${url}/db/session?timeout=3s`, "").then(({ text }) => text), '{"session":7}\n');
   t.same(sql.lastOptions, { timeoutMs: 3000 });
   await post(`${url}/db/execute?session=7&sequence=1`, '["SELECT 1"]');
