@@ -11,7 +11,7 @@ const RECORD_LENGTH_MAX = REQUEST_BYTES_MAX;
 export class CsvRecords {
   readonly #separator: string;
   readonly #parser: ReturnType<typeof parse>;
-  /** The line on which the next record begins, or the blank lines above it. */
+  /** The line on which the next record begins. */
   #line: number;
   /** The length of the pieces in which no record has ended. `max_record_size` would not count separators. */
   #unfinishedLength = 0;
@@ -25,7 +25,6 @@ export class CsvRecords {
       record_delimiter: ["\r\n", "\n", "\r"],
       raw: true,
       relax_column_count: true,
-      skip_empty_lines: true,
       trim: true,
     });
     // `#read` reports the error, after the records that precede it.
@@ -54,8 +53,7 @@ export class CsvRecords {
       const { record, raw }: { readonly record: readonly string[]; readonly raw: string } = parsed;
       const masked = raw.includes('""') ? splitMasked(raw, this.#separator) : [];
       const cells = record.map((field, nth) => field || (masked[nth] ? "" : null));
-      const blankLines = /^\s/.test(raw) ? countLineEnds(raw.slice(0, raw.search(/\S|.$/s))) : 0;
-      rows.push([this.#line + blankLines, cells]);
+      rows.push([this.#line, cells]);
       this.#line += countLineEnds(raw);
     }
     if (this.#parser.errored)

@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { readCsv } from "../../../agent/cli/tables/read-csv.ts";
 import { RowSpool } from "../../../agent/cli/tables/row-spool.ts";
 import { imported, type Options, publish, published } from "./read-both-ways.ts";
 
@@ -182,4 +183,12 @@ t.test("publishing refuses what a site cannot hold", async (t) => {
   await t.rejects(publish(fileOf(["x".repeat(65_536)])), /line 2: it exceeds 64 KiB/);
   using spool = new RowSpool(2 ** 20);
   t.throws(() => spool.add([1, ["x".repeat(2 ** 20)]]), /the rows exceed 1 MiB/);
+});
+
+t.test("the NULLs in an export of one column are not skipped in silence", async (t) => {
+  using spool = new RowSpool();
+  const path = `${t.testdir({ "note.csv": "note\na\n\n\nb\n" })}/note.csv`;
+  const format = { encoding: "utf-8", decimal: undefined, dates: undefined };
+  const { notes } = await readCsv({ path, format }, spool);
+  t.strictSame(notes, ["note.csv: skipped 2 empty rows"]);
 });

@@ -40,7 +40,7 @@ export function clientOf(database: DatabaseSync): Pick<SqlClient, "run"> {
   return {
     async run({ statements }) {
       const results = statements.map((sql) => ({ values: database.prepare(sql).all().map(Object.values) }));
-      return { results, text: "" };
+      return { results };
     },
   };
 }
