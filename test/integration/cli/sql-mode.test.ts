@@ -1,8 +1,10 @@
 import { execFile } from "node:child_process";
+import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 import { formatResult } from "../../../agent/cli/sql-mode.ts";
 import { needPrograms } from "../../harness/programs.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 
 needPrograms("sqlite3");
 
@@ -46,4 +48,17 @@ t.test("awkward values look as sqlite3 prints them", async (t) => {
     if (mode === "json") t.strictSame(JSON.parse(printed), JSON.parse(stdout));
     else t.equal(printed, stdout, mode);
   }
+});
+
+t.test("trivet fleet sql prints a long result as one", async (t) => {
+  const file = join(t.testdir(), "head-office.db");
+  await promisify(execFile)("sqlite3", [
+    file,
+    "CREATE TABLE sale AS SELECT value AS id FROM generate_series(1, 4001)",
+  ]);
+  const print = async (mode: string, rows: number): Promise<string> =>
+    (await runTrivet(["fleet", "sql", "--file", file, "--mode", mode, `SELECT * FROM sale LIMIT ${rows}`]))
+      .stdout;
+  for (const rows of [0, 4_000, 4_001]) t.equal(JSON.parse(await print("json", rows)).length, rows);
+  t.strictSame((await print("table", 4_001)).match(/\d+ rows?/g), ["4001 rows"]);
 });
