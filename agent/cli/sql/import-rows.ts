@@ -4,7 +4,7 @@ import { errorTraits } from "../../platform/errors.ts";
 import { count } from "../../platform/text/count.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { printNote, UsageError } from "../command.ts";
-import { guessTypes, parseDeclaredType } from "../tables/column-type.ts";
+import { guessTypes, hasNumericAffinity, parseDeclaredType } from "../tables/column-type.ts";
 import { convertRows, Faults } from "../tables/convert-rows.ts";
 import type { Field, Value } from "../tables/convert-value.ts";
 import type { CsvFormat } from "../tables/csv-flags.ts";
@@ -76,6 +76,7 @@ async function fetchColumns(table: string, client: Client): Promise<readonly Tab
     origin: "declared",
     isRequired: Boolean(isRequired),
     isGenerated: Boolean(isGenerated),
+    coercesText: hasNumericAffinity(String(type)),
   }));
 }
 
@@ -150,11 +151,16 @@ async function insertBatches(
 ): Promise<number> {
   const progress = new Progress("sent");
   let done = 0;
+  let first = create;
   for (const { tuples, firstLine, lastLine, bytes } of batches) {
-    const statements = done === 0 ? [...create] : [];
+    const statements = [...first];
+    first = [];
     if (tuples.length > 0) statements.push(insert + tuples.join());
     try {
-      if (statements.length > 0) await client.run({ statements, isTransaction: true });
+      if (statements.length === 0) continue;
+      const { results } = await client.run({ statements, isTransaction: true });
+      // A conflict clause or a trigger may ignore rows.
+      done += results.at(-1)?.rows_affected ?? 0;
     } catch (cause) {
       progress.end();
       const code = isTrivetError(cause) ? cause.code : "command-failed";
@@ -165,7 +171,6 @@ async function insertBatches(
           : `Import failed in ${lines}, after inserting ${count(done, "row")} into ${table}`;
       throw new TrivetError(code, `${state}: ${messageOf(cause)}`, { cause });
     }
-    done += tuples.length;
     progress.add(bytes);
   }
   progress.end();

@@ -2,7 +2,7 @@ import { CURRENCY, DATES, isWrittenIn, NUMBERS } from "./notations.ts";
 import type { Cell, Source, ValueType } from "./source.ts";
 
 /** Text that a number would not keep, as in a barcode or a phone number: a leading zero or plus, more digits than a REAL has, or 12E3. */
-export const CODE = /^(?:0\d+|\+\d.*|\d+E\d+)$/;
+export const CODE = /^(?:-?0\d+|\+\d.*|\d+E\d+)$/i;
 const LONG_CODE = /^\d{16,}$/;
 /** These could be numbers with marks between their thousands, but a column of them has phone or article numbers. */
 const GROUPED_CODE = /^\d+(?: |\.\d+\.)[\d .]+$/;
@@ -24,6 +24,11 @@ const DECLARED: readonly (readonly [RegExp, ValueType])[] = [
 /** Returns what a column of this declared type accepts. */
 export function parseDeclaredType(declared: string): ValueType {
   return DECLARED.find(([pattern]) => pattern.test(declared))?.[1] ?? "TEXT";
+}
+
+/** True if SQLite turns a text such as `007` into a number in a column of this declared type, as it does for `UUID` or `JSON`. */
+export function hasNumericAffinity(declared: string): boolean {
+  return /INT/i.test(declared) || !/^$|^ANY$|CHAR|CLOB|TEXT|BLOB/i.test(declared);
 }
 
 /** Counts the kinds of values in one column. */

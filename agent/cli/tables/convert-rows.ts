@@ -4,6 +4,7 @@ import { DATES, type Notation, NUMBERS } from "./notations.ts";
 import type { Source, ValueType } from "./source.ts";
 
 const FAULTS_SHOWN = 10;
+const BARE_DECIMAL = /^[+-]?\d+\.\d+(?:e[+-]?\d+)?$/i;
 const NOTATIONS: Partial<Record<ValueType, Notation>> = {
   INTEGER: NUMBERS,
   REAL: NUMBERS,
@@ -50,8 +51,8 @@ export function* convertRows(
   fields: readonly Field[],
   faults: Faults,
 ): Generator<readonly [at: number, values: readonly Value[]]> {
-  const read = readerFor(source, fields);
-  const converters = fields.map((field) => ({ ...field, convert: converterFor(field, read) }));
+  const readerOf = readersFor(source, fields);
+  const converters = fields.map((field) => ({ ...field, convert: converterFor(field, readerOf(field)) }));
   for (const [at, cells] of source.rows) {
     const values: Value[] = [];
     for (const { name, place, isRequired, convert } of converters) {
@@ -68,39 +69,40 @@ export function* convertRows(
 }
 
 /** A text with two readings gets the one that a flag names, or else the one that all of the source's unambiguous values agree with. */
-function readerFor(source: Source, fields: readonly Field[]): Read {
-  const evidence = new Map<Notation, ReadonlySet<string>>();
-  return (notation, text) => {
-    const { flag, choices, plain, read } = notation;
-    const chosen = source.conventions[flag];
-    if (chosen) return read(text, chosen);
-    if (plain.test(text)) return text;
-    const one = read(text, choices[0]);
-    const other = read(text, choices[1]);
-    if (one === undefined || other === undefined || one === other) return one ?? other;
-    const shown = evidence.getOrInsertComputed(notation, () => findConventions(source, fields, notation));
-    // Programs write commas and decimal points. So between commas, 1.299 is never a thousand without a flag.
-    const isUsual = notation === NUMBERS && source.separator === "," && text.includes(".");
-    const [only, rival] = isUsual ? shown.union(new Set(["point"])) : shown;
-    if (only && !rival) return read(text, only);
-    return new Misfit(`is ${one} with --${flag} ${choices[0]}, and ${other} with --${flag} ${choices[1]}`);
-  };
+function readersFor(source: Source, fields: readonly Field[]): (field: Field) => Read {
+  const evidence = new Map<Notation, Evidence>();
+  return ({ place }) =>
+    (notation, text) => {
+      const { flag, choices, plain, read } = notation;
+      const chosen = source.conventions[flag];
+      if (chosen) return read(text, chosen);
+      if (plain.test(text)) return text;
+      const one = read(text, choices[0]);
+      const other = read(text, choices[1]);
+      if (one === undefined || other === undefined || one === other) return one ?? other;
+      const shown = evidence.getOrInsertComputed(notation, () => findConventions(source, fields, notation));
+      // Programs write commas and decimal points. So between commas, a bare 1.299 is never a thousand without a flag.
+      const isUsual = source.separator === "," && BARE_DECIMAL.test(text);
+      const [only, rival] = new Set([...shown.keys(), ...(isUsual ? ["point"] : [])]);
+      // Semicolons speak for a decimal comma, and only the same column can outweigh that.
+      const isDoubtful = source.separator === ";" && only === "point" && !shown.get(only)?.has(place);
+      if (only && !rival && !isDoubtful) return read(text, only);
+      return new Misfit(`is ${one} with --${flag} ${choices[0]}, and ${other} with --${flag} ${choices[1]}`);
+    };
 }
 
-/** Returns the conventions without which some value would have no reading. */
-function findConventions(
-  { rows }: Source,
-  fields: readonly Field[],
-  notation: Notation,
-): ReadonlySet<string> {
+/** The conventions without which some value would have no reading, each with the places of those values' columns. */
+type Evidence = ReadonlyMap<string, ReadonlySet<number>>;
+
+function findConventions({ rows }: Source, fields: readonly Field[], notation: Notation): Evidence {
   const places = fields.filter(({ type }) => NOTATIONS[type] === notation).map(({ place }) => place);
-  const found = new Set<string>();
+  const found = new Map<string, Set<number>>();
   for (const [, cells] of rows)
     for (const place of places) {
       const [only, rival] = notation.choices.filter((choice) =>
         notation.read(cells[place]?.trim() ?? "", choice),
       );
-      if (only && !rival) found.add(only);
+      if (only && !rival) found.getOrInsertComputed(only, () => new Set()).add(place);
     }
   return found;
 }

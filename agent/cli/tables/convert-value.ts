@@ -13,6 +13,8 @@ export interface Field {
   /** A type that is `kept` from an earlier release may have been a guess. */
   readonly origin: "declared" | "kept" | "guessed";
   readonly isRequired: boolean;
+  /** True if SQLite itself turns text that looks like a number into one. */
+  readonly coercesText?: boolean;
 }
 
 /** Why a value is refused. `reason` completes "…, which". */
@@ -26,20 +28,25 @@ export class Misfit {
   }
 }
 
+const RESPELLED = new Misfit(
+  "SQLite would store as a number",
+  "To keep such values, declare their column as TEXT",
+);
+
 /** Returns the one reading of a text, or undefined if it has none. */
 export type Read = (notation: Notation, text: string) => string | Misfit | undefined;
 
 /** What a spreadsheet makes of a number of 12 digits or more, such as a barcode. */
 const SHORTENED = /^\d(?:[.,]\d+)?E\+(?:1[1-9]|[2-9]\d)$/;
-/** A Unix time or a Julian day, which SQLite's functions read. A spreadsheet's serial numbers for days are smaller. */
-const TIMESTAMP = /^-?[1-9]\d{6,}(?:\.\d+)?$/;
+/** A Julian day or a Unix time, which SQLite's functions read. A spreadsheet's serial number has fewer digits, and 20270131 has eight. */
+const TIMESTAMP = /^(?:[1-5]\d{6}|-[1-9]\d{6,}|[1-9]\d{8,})(?:\.\d+)?$/;
 const BOOLEANS = new Map(Object.entries({ 0: 0, f: 0, false: 0, no: 0, 1: 1, t: 1, true: 1, yes: 1 }));
 /** This bounds the memory for a column of measurements. */
 const SPELLINGS_MAX = 2 ** 18;
 
 /** Returns a function that turns the texts of one column into its values. */
 export function converterFor(field: Field, read: Read): (text: string) => Value | Misfit {
-  const { type, origin } = field;
+  const { type, origin, coercesText } = field;
   const misfit = new Misfit(`is not ${type === "INTEGER" ? "an" : "a"} ${type}`);
   const toNumber = numberConverter(field, read);
   return (text) => {
@@ -49,7 +56,7 @@ export function converterFor(field: Field, read: Read): (text: string) => Value 
         "a spreadsheet has shortened",
         "In the original spreadsheet, format the column as a number without decimals, and export it again",
       );
-    if (type === "TEXT") return text;
+    if (type === "TEXT") return coercesText && isRespelled(text) ? RESPELLED : text;
     if (type === "BLOB") return toBlob(text);
     const trimmed = text.trim();
     if (trimmed === "") return null;
@@ -58,6 +65,14 @@ export function converterFor(field: Field, read: Read): (text: string) => Value 
     if (TIMESTAMP.test(trimmed)) return trimmed;
     return read(DATES, trimmed) ?? readTime(trimmed) ?? new Misfit("is not a DATE such as 2027-01-31 14:30");
   };
+}
+
+/** True if the text is a number to SQLite, and that number would read differently. */
+function isRespelled(text: string): boolean {
+  return (
+    /^\s*[+-]?(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?\s*$/i.test(text) &&
+    String(toInteger(text) ?? Number(text)) !== text
+  );
 }
 
 function toBlob(text: string): Buffer | Misfit {
@@ -80,7 +95,7 @@ function numberConverter({ type, origin }: Field, read: Read): (text: string) =>
     if (sign && sign !== currency) return new Misfit(`is not in ${currency} like the values above`);
 
     const real = Number(number);
-    if (origin === "guessed" && type === "REAL") {
+    if (origin !== "declared" && type === "REAL") {
       const other =
         spellings.size < SPELLINGS_MAX ? spellings.getOrInsert(real, text) : (spellings.get(real) ?? text);
       if (other !== text) return new Misfit(`equals "${other}" as a number, but not as a code`);

@@ -44,7 +44,9 @@ function readNumber(text: string, mark: string): string | undefined {
   return `${minus}${whole?.replace(/\D/g, "") || 0}${fraction ? `.${fraction}` : ""}${exponent}`;
 }
 
-const MONTHS = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+const MONTHS = "january february march april may june july august september october november december".split(
+  " ",
+);
 const DATE = /^(\d{1,4}|[a-z]{3,9})[ ./-] ?(\d\d?|[a-z]{3,9}),?[ ./-] ?(\d{1,4})(?:([ T])(.+))?$/i;
 const TIME = /^(?:[01]?\d|2[0-4]):[0-5]\d(?::[0-5]\d(?:\.\d+)?)?(?: ?(?:Z|[+-](?:0\d|1[0-4]):[0-5]\d))?$/;
 
@@ -55,7 +57,8 @@ function readDate(text: string, order: string): string | undefined {
   if (/^\d{4}$/.test(first)) parts = [first, second, third];
   else if (/^\D/.test(first) || (order === "mdy" && /^\d/.test(second))) parts = [third, first, second];
   const [year = "", month = "", day = ""] = parts;
-  const monthNumber = Number(month) || MONTHS.indexOf(month.slice(0, 3).toLowerCase()) + 1;
+  const monthNumber =
+    Number(month) || MONTHS.findIndex((name) => month && name.startsWith(month.toLowerCase())) + 1;
   const date = `${year}-${`${monthNumber}`.padStart(2, "0")}-${day.padStart(2, "0")}`;
   // `Date` takes February 30 for a day in March.
   const isValid = date.length === 10 && year.length === 4 && new Date(date).getUTCDate() === Number(day);

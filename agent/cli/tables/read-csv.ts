@@ -6,9 +6,9 @@ import type { CsvFormat } from "./csv-flags.ts";
 import { type CsvLayout, findLayout } from "./csv-layout.ts";
 import { CsvRecords } from "./csv-records.ts";
 import { countLineEnds, decodeFile } from "./decode-file.ts";
-import { isWrittenIn, NUMBERS } from "./notations.ts";
+import { DATES, isWrittenIn, NUMBERS } from "./notations.ts";
 import type { RowSpool } from "./row-spool.ts";
-import { placeOf, type Row, type Source } from "./source.ts";
+import { type Cell, placeOf, type Row, type Source } from "./source.ts";
 import { isTotals } from "./totals.ts";
 
 /** SQLite's limit. */
@@ -99,6 +99,14 @@ class CsvTable {
     this.#spool.add(this.#last);
   }
 
+  /** False if the supposed header may as well be a row, as it may if the rows have only words too. */
+  #isHeader(columns: Source["columns"]): boolean {
+    const known = { columns: (this.#request.names ?? []).map((name) => ({ name })) };
+    if (columns.every(({ name }) => placeOf(known, name) >= 0)) return true;
+    const isTyped = (cell: Cell): boolean => [NUMBERS, DATES].some((each) => isWrittenIn(each, cell ?? ""));
+    return Iterator.from(this.#spool).some(([, cells]) => cells.some(isTyped));
+  }
+
   finish(): CsvSource {
     if (!this.#header) throw new Error("it is empty. Its first line must name the columns");
     const [line, names] = this.#header;
@@ -107,6 +115,10 @@ class CsvTable {
     if (repeated) throw new Error(`the column ${repeated.name} appears twice`);
     if (this.#last && isTotals(this.#last, this.#spool))
       throw new Error(`line ${this.#last[0]} is a row of totals. Delete it, or move it up if it is data`);
+    if (this.#layout.hasTitle && !this.#isHeader(columns))
+      throw new Error(
+        `either line ${line} or the text above it names the columns. Delete a title, or else name every column, and quote values that have a separator`,
+      );
     const title = basename(this.#request.path);
     const notes: string[] = [];
     if (this.#layout.hasTitle) notes.push(`${title}: skipped the title above line ${line}`);

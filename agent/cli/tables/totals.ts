@@ -2,17 +2,18 @@ import { NUMBERS } from "./notations.ts";
 import type { Cell, Row } from "./source.ts";
 
 const LABEL =
-  /^(?:(?:grand |sub)?tota+l[es]?|sum(?:me|m?a)?|somme|gesamt(?:summe)?|razem|итого|[合总][計计]) ?:?$/i;
+  /^(?:(?:grand |sub)?tota+l[es]?|sum(?:me|m?a)?|somme|gesamt(?:summe)?|razem|итого|[合总][計计])(?: ?:?$|( .+))/i;
 /** Spreadsheets round what they show. */
 const TOLERANCE = 0.011;
 
 /**
  * True if `last`, the last of `rows`, is a row of totals. It takes two signs, because a product may be called Total, and 3 may follow 1 and 2:
- * a label with an empty cell or a sum, or else a sum in the only row that has no first value.
+ * a bare label with an empty cell, any label with a sum, or else a sum in the only row that has no first value.
  */
 export function isTotals([line, last]: Row, rows: Iterable<Row>): boolean {
-  const isLabelled = LABEL.test(last.find(Boolean) ?? "");
-  if (isLabelled && last.includes(null)) return true;
+  const [label, moreWords] = LABEL.exec(last.find(Boolean) ?? "") ?? [];
+  const isLabelled = label !== undefined;
+  if (isLabelled && !moreWords && last.includes(null)) return true;
   if (!isLabelled && last[0] !== null) return false;
   return NUMBERS.choices.some((mark) => {
     const toNumber = (cell: Cell | undefined): number => Number(NUMBERS.read(cell ?? "", mark) ?? 0);

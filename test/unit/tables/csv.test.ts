@@ -77,6 +77,8 @@ for (const read of [imported, published]) {
       ['sku,v\na,b\nc,"open\nd,e\n', /line 3 has a stray quote/],
       [`Details,,Values\n${CLEAN}`, /column 2, which line 1 does not name/],
       [",price\n0,2.5\n1,3.5\n", /no line up to line 2 names all columns/],
+      [",colour\napple,red\npear,green\n", /either line 2 or the text above it names the columns/],
+      ["name\nSmith, John\nDoe, Jane\nRoe, Jim\n", /either line 2 or the text above it/],
       ["sku,v\na,b\0\n", /line 2: v is "b\\u0000", which has a NUL/],
       [`sku,v\na,"${"x".repeat(3 * 2 ** 20)}`, /line 2 begins a row of more than 2 MiB/],
       [`sku,v\na${",".repeat(3 * 2 ** 20)}`, /line 2 begins a row of more than 2 MiB/],
@@ -102,6 +104,9 @@ for (const read of [imported, published]) {
     await t.rejects(read(fileOf(['"1,299"', "250"], ",")), /--decimal comma/);
     await t.rejects(read(fileOf(["1.299", '"2,50"'], ",")), /--decimal comma/, "one slip decides nothing");
     await t.rejects(read(fileOf(["1.299", "2,50", "2.75"])), /--decimal comma/);
+    await t.rejects(read(fileOf(["1.299 €"], ",")), /--decimal comma/, "no program writes a currency");
+    await t.rejects(read("sku;weight;v\na;0.5;1.299\n"), /--decimal comma/, "another column decides nothing");
+    t.strictSame(await valuesOf("sku;weight;v\na;0,5;1.299\n"), [1299]);
   });
 
   t.test(`${read.name}: a date with two readings needs other dates or --dates`, async (t) => {
@@ -125,7 +130,7 @@ for (const read of [imported, published]) {
       REAL: ["2.5 kg", "NaN", "1e999", "9007199254740993.5", "1,2,3"],
       "DECIMAL(6, 2)": ["free"],
       BOOLEAN: ["2"],
-      DATE: ["2027-02-30", "31.01.27", "46391", "soon", "2027-01-04 25:00"],
+      DATE: ["2027-02-30", "31.01.27", "46391", "20270104", "soon", "2027-01-04 25:00"],
     }))
       for (const value of values)
         await t.rejects(read(fileOf([value]), declare(type)), /line 2: v is "/, value);
@@ -145,6 +150,9 @@ for (const read of [imported, published]) {
       ["007", "7"],
       ["+4930123", "+4940123"],
       ["12E3", "12000"],
+      ["1e5", "2e3"],
+      ["-007", "-7"],
+      ["Marlboro 20 2024", "Decaf 12 2023"],
       ["100.200.300", "100.200.301"],
       ["555 123 456", "555 123 457"],
       ["12345678901234567890", "1"],
@@ -157,10 +165,17 @@ for (const read of [imported, published]) {
   });
 
   t.test(`${read.name}: a last row of totals is refused, and a product named Total is not`, async (t) => {
-    for (const row of ["Total,,6.25", "Summe:,2 products,6.25", ",,6.25", "Total,,99"])
+    for (const row of [
+      "Total,,6.25",
+      "Summe:,2 products,6.25",
+      ",,6.25",
+      "Total,,99",
+      "Total (2 items),,6.25",
+    ])
       await t.rejects(read(`${CLEAN}${row}\n,,\n`), /line 4 is a row of totals/, row);
     await t.rejects(read(`${GERMAN}Gesamt;alle;6,25 €\n`), /line 4 is a row of totals/);
     t.equal((await read(`${CLEAN}Total,Toothpaste,1.99\n`)).length, 3);
+    t.equal((await read(`${CLEAN}Total Care,,1.99\n`)).length, 3);
     t.equal((await read(`${CLEAN}set,,6.25\n`)).length, 3);
   });
 }
@@ -169,6 +184,7 @@ t.test("a later release is checked against the types of the one before", async (
   const dated = await publish(fileOf(["2027-01-04"]), declare("DATE"));
   t.equal(dated.schema.columns[1]?.type, "TEXT", "sites of every version know this type");
   await t.rejects(publish(fileOf(["04.01.2027"]), {}, dated), /--dates dmy/);
+  await t.rejects(publish(fileOf(["1.1", "1.10"]), {}, await publish(fileOf(["1.1"]))), /but not as a code/);
   const texts = await publish(fileOf(["31.01.2027"]), declare("TEXT"));
   t.strictSame(await published(fileOf(["30.01.2027"]), {}, texts), [{ sku: "s0", v: "30.01.2027" }]);
   await t.rejects(

@@ -66,3 +66,21 @@ t.test("a failed batch is reported by what is known of its outcome", async (t) =
     message: /^It is unknown whether lines 25002 to 50001 are in item\. All earlier lines are/,
   });
 });
+
+t.test("text that SQLite would store as another number is refused", async (t) => {
+  for (const value of ["007", "1.10", "1e5", "12345678901234567890123"])
+    await t.rejects(imported(`v\n${value}\n`, { columns: "v UUID" }), /line 2: .*would store as a number/);
+  t.strictSame(await imported("v,w\n7,007\n", { columns: "v JSON, w" }), [{ v: 7, w: "007" }]);
+});
+
+t.test("an import counts the rows that the table has taken", async (t) => {
+  using database = new DatabaseSync(":memory:");
+  database.exec("CREATE TABLE item (id INTEGER PRIMARY KEY ON CONFLICT IGNORE)");
+  t.equal(await importInto(clientOf(database), "id\n1\n1\n"), 1);
+});
+
+t.test("a title above words is skipped if the table has the columns below it", async (t) => {
+  t.strictSame(await imported("Colours\nsku,v\ntea,green\n", { columns: "sku, v" }), [
+    { sku: "tea", v: "green" },
+  ]);
+});

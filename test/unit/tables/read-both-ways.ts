@@ -39,7 +39,11 @@ async function withFile<T>(content: string | Buffer, use: (path: string) => Prom
 export function clientOf(database: DatabaseSync): Pick<SqlClient, "run"> {
   return {
     async run({ statements }) {
-      const results = statements.map((sql) => ({ values: database.prepare(sql).all().map(Object.values) }));
+      const results = statements.map((sql) =>
+        sql.startsWith("SELECT")
+          ? { values: database.prepare(sql).all().map(Object.values) }
+          : { rows_affected: Number(database.prepare(sql).run().changes) },
+      );
       return { results };
     },
   };
