@@ -4,8 +4,10 @@ import { SqliteError, toErrorResult } from "../../core/store/data/statement-erro
 import type { PreparedStatement } from "../../core/store/engine/prepared-statement.ts";
 import { SqliteConnection } from "../../core/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../core/store/engine/sqlite-wasm.ts";
-import { parseScopedPragma, SCOPED_PRAGMAS } from "../../core/store/sql/pragma-check.ts";
+import { classifyPragma, parseScopedPragma, SCOPED_PRAGMAS } from "../../core/store/sql/pragma-check.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
+import { readSqlShape } from "../../core/store/sql/sql-shape.ts";
+import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { parseControl } from "../../core/store/sql/transaction-sql.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { ApiAddress } from "../api-flags.ts";
@@ -34,11 +36,18 @@ export class ScriptDatabase {
   readonly #temporary: TemporaryDirectory;
   readonly #connection: SqliteConnection;
   readonly #progress = new Progress("read");
+  /** The names in the cluster's schema, in lower case. */
+  readonly #clusterNames: ReadonlySet<string>;
   #areKeysOff = false;
   #isOpen = true;
 
-  private constructor(temporary: TemporaryDirectory, connection: SqliteConnection) {
+  private constructor(
+    temporary: TemporaryDirectory,
+    connection: SqliteConnection,
+    clusterNames: ReadonlySet<string>,
+  ) {
     this.#temporary = temporary;
+    this.#clusterNames = clusterNames;
     this.#connection = connection;
   }
 
@@ -48,6 +57,7 @@ export class ScriptDatabase {
       throw new TrivetError("too-large", `A transaction this large must begin with BEGIN. ${UNTOUCHED}`);
     const { results, error } = await cluster.run(SCOPED_PRAGMAS.map((name) => `PRAGMA ${name}`));
     if (error !== null) throw error;
+    const { values: names = [] } = await cluster.runOne("SELECT lower(name) FROM sqlite_schema");
     const wasm = await loadSqliteWasm();
     wasm.timeZone = await fetchTimeZone(apis);
     const temporary = await createTemporaryDirectory();
@@ -57,7 +67,7 @@ export class ScriptDatabase {
       connection.run(`PRAGMA ${pragma}`);
     connection.run("PRAGMA foreign_keys = OFF");
     connection.run("BEGIN");
-    const database = new ScriptDatabase(temporary, connection);
+    const database = new ScriptDatabase(temporary, connection, new Set(names.map(String)));
     for (const [nth, name] of SCOPED_PRAGMAS.entries())
       database.run(`PRAGMA ${name} = ${results[nth]?.values?.[0]?.[0]}`);
     return database;
@@ -71,6 +81,7 @@ export class ScriptDatabase {
     if (!check.ok && check.frame === undefined)
       throw new TrivetError(check.code, `${check.message} ${UNTOUCHED}`);
     if (!check.ok || check.result !== null) return;
+    if (this.#needsCluster(sql)) throw needsCluster(sql);
     const found = parseScopedPragma(sql);
     if (found?.name === "foreign_keys") this.#areKeysOff ||= !found.isOn;
     else if (this.#areKeysOff || isDumpStatement(check)) this.#execute(check.sql);
@@ -90,6 +101,14 @@ export class ScriptDatabase {
     // Close the database first, because Windows cannot remove a directory that contains an open file.
     this.#close();
     await this.#temporary[Symbol.asyncDispose]();
+  }
+
+  /** True if the statement would succeed here, but its effect or its rows would be lost. */
+  #needsCluster(sql: string): boolean {
+    if (/^insert\b/i.test(sql)) return false;
+    const { verb, tokens } = readSqlShape(sql);
+    if (verb === "DROP") return this.#clusterNames.has(asciiLowerCase(tokens.text(tokens.length - 1)));
+    return verb === "SELECT" || (verb === "PRAGMA" && classifyPragma(tokens) === "writes");
   }
 
   #close(): void {
@@ -120,6 +139,13 @@ function needsKeys(sql: string): TrivetError {
   return new TrivetError(
     "too-large",
     `A transaction this large can only create and fill tables. To allow other statements, put PRAGMA foreign_keys=OFF before BEGIN.\n${UNTOUCHED} Rejected statement: ${sql.slice(0, 200)}`,
+  );
+}
+
+function needsCluster(sql: string): TrivetError {
+  return new TrivetError(
+    "too-large",
+    `A transaction this large can only create and fill tables. Run this statement outside of it: ${sql.slice(0, 200)}\n${UNTOUCHED}`,
   );
 }
 

@@ -1,5 +1,5 @@
 import { CommitGroup, setsForeignKeys } from "../../core/datastore/connection/commit-group.ts";
-import { REQUEST_BYTES_MAX } from "../../core/store/data/limits.ts";
+import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../core/store/data/limits.ts";
 import { parseScopedPragma } from "../../core/store/sql/pragma-check.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
 import { restoresStatistics } from "../../core/store/sql/sql-shape.ts";
@@ -59,7 +59,7 @@ export class ScriptRunner {
       if (this.#isInTransaction || this.#shell.connection.isInTransaction)
         throw new TrivetError(
           "transaction-control",
-          "The input ended without COMMIT. The open transaction was not applied.",
+          `The input ended without COMMIT. ${this.#part ? `What begins in line ${this.#part.firstLine}` : "The open transaction"} was not applied.`,
         );
     } catch (error) {
       if (!isTrivetError(error) || !this.#hasWritten) throw error;
@@ -76,18 +76,9 @@ export class ScriptRunner {
     if (restoresStatistics(sql)) return this.#skipStatistics();
     if (!this.#belongsToPart(sql)) await this.#send();
     refuseUnsupported(statement);
-    const control = parseControl(sql)?.kind;
     if (!this.#isInTransaction && setsForeignKeys(sql))
       this.#areKeysOff = parseScopedPragma(sql)?.isOn === false;
-    if (control === "begin" && this.#isInTransaction)
-      throw atLine(
-        line,
-        new TrivetError("transaction-control", "BEGIN is not allowed inside a transaction."),
-      );
-    if (control === "rollback" && this.#isInTransaction)
-      printNote("ROLLBACK: the transaction was not applied.");
-    if (control === "begin" || control === "commit" || control === "rollback")
-      this.#isInTransaction = control === "begin";
+    this.#follow(statement);
     this.#part ??= {
       group: new CommitGroup(sql, this.#areKeysOff),
       firstLine: line,
@@ -101,8 +92,21 @@ export class ScriptRunner {
     part.statements.push(statement);
     part.lastLine = line;
     part.bytes += Buffer.byteLength(sql);
-    part.hasBegun ||= control === "begin";
+    part.hasBegun ||= this.#isInTransaction;
     if (part.bytes > REQUEST_BYTES_MAX && isAtomic(part)) await this.#runLocally(part);
+  }
+
+  /** Notes where a transaction begins and ends. In a migration, the agent sees only savepoints, and cannot tell that one is misplaced. */
+  #follow({ sql, line }: ScriptStatement): void {
+    const kind = parseControl(sql)?.kind;
+    if (kind !== "begin" && kind !== "commit" && kind !== "rollback") return;
+    const refuse = (message: string): unknown =>
+      atLine(line, new TrivetError("transaction-control", message));
+    if (kind === "begin" && this.#isInTransaction) throw refuse("BEGIN is not allowed inside a transaction.");
+    if (kind !== "begin" && !this.#isInTransaction && this.#isInMigration)
+      throw refuse(`cannot ${kind} - no transaction is active`);
+    if (kind === "rollback" && this.#isInTransaction) printNote("ROLLBACK: the transaction was not applied.");
+    this.#isInTransaction = kind === "begin";
   }
 
   /** True if the part must wait for more statements. */
@@ -151,6 +155,7 @@ export class ScriptRunner {
     const { connection } = this.#shell;
     const isOwn = !connection.isInTransaction;
     const statements = await planTransaction(part.statements, connection, this.#areKeysOff);
+    if (statements.length > STATEMENTS_MAX) return this.#upload(part);
     const outcome = await connection.run(statements.map(({ sql }) => sql));
     const { error, results } = outcome;
     if (error === null) {
@@ -166,11 +171,13 @@ export class ScriptRunner {
     if (isOwn && isTrivetError(error, "too-large", "body-too-large")) return this.#upload(part);
     if (isOwn && error.code === "transaction-aborted" && attempt < ATTEMPTS_MAX)
       return this.#runTransaction(part, attempt + 1);
-    const message = `The transaction was rolled back: ${error.message}`;
-    throw atLine(
-      statements[results.length]?.line ?? 0,
-      new TrivetError(error.code, message, { cause: error }),
-    );
+    const failure = new TrivetError(error.code, `The transaction was rolled back: ${error.message}`, {
+      cause: error,
+    });
+    const [failed, next] = statements.slice(results.length);
+    // A long transaction's INSERTs have been joined, so one statement may stand for many lines.
+    const isJoined = statements.length < part.statements.length;
+    throw atLine(failed?.line ?? 0, failure, isJoined ? next?.line : undefined);
   }
 
   async #runLocally(part: Part): Promise<ScriptDatabase> {
@@ -239,11 +246,15 @@ function isInDoubt({ code }: TrivetError): boolean {
 }
 
 function inDoubt(firstLine: number, lastLine: number, cause: TrivetError): TrivetError {
-  const lines = firstLine === lastLine ? `line ${firstLine}` : `lines ${firstLine} to ${lastLine}`;
-  return new TrivetError(cause.code, `The outcome of ${lines} is unknown.\n${cause.message}`, { cause });
+  const message = `The outcome of ${nameLines(firstLine, lastLine)} is unknown.\n${cause.message}`;
+  return new TrivetError(cause.code, message, { cause });
 }
 
-function atLine(line: number, cause: unknown): unknown {
-  if (line < 2 || !isTrivetError(cause)) return cause;
-  return new TrivetError(cause.code, `Near line ${line}: ${cause.message}`, { cause });
+function atLine(line: number, cause: unknown, lastLine = line): unknown {
+  if (lastLine < 2 || !isTrivetError(cause)) return cause;
+  return new TrivetError(cause.code, `Near ${nameLines(line, lastLine)}: ${cause.message}`, { cause });
+}
+
+function nameLines(first: number, last: number): string {
+  return first === last ? `line ${first}` : `lines ${first} to ${last}`;
 }

@@ -96,6 +96,14 @@ await t.test("foreign keys are on again after a dump that has too many tokens fo
   t.match(await run([...dump, "PRAGMA foreign_keys;"]), { code: 0, stdout: "foreign_keys\n1\n" });
 });
 
+await t.test("a dump loads even if its INSERTs cannot be joined", async (t) => {
+  const rows = Array(2_500).fill("INSERT INTO odd VALUES (1); INSERT OR IGNORE INTO even VALUES (2);");
+  t.match(await run(["BEGIN; CREATE TABLE odd (a); CREATE TABLE even (a);", ...rows, "COMMIT;"]), {
+    code: 0,
+  });
+  t.equal(await selectOne("SELECT (SELECT count(*) FROM odd) + (SELECT count(*) FROM even)"), 5_000);
+});
+
 await t.test("a script that is wrong as a whole changes nothing", async (t) => {
   const large = `INSERT INTO big VALUES ('${"x".repeat(1_200_000)}');`;
   const wrong: readonly (readonly [readonly string[], RegExp])[] = [
@@ -106,6 +114,23 @@ await t.test("a script that is wrong as a whole changes nothing", async (t) => {
     [["ROLLBACK;"], /no transaction is active/],
     [["BEGIN;", "DELETE FROM book;", "PRAGMA writable_schema=ON;"], /FTS5.*\n.*`trivet restore old.db`/],
     [["BEGIN;", "CREATE TABLE big (a);", large, large, "ROLLBACK;"], /not applied.*corrupt/],
+    [["PRAGMA foreign_keys=OFF;", "DELETE FROM book;", "COMMIT;"], /line 3: cannot commit/],
+    ...["DROP TABLE IF EXISTS Book;", "PRAGMA user_version = 7;", "SELECT 1;"].map(
+      (sql) =>
+        [
+          ["BEGIN;", sql, "CREATE TABLE big (a);", large, large, "COMMIT;"],
+          /line 2: .*outside of it/,
+        ] as const,
+    ),
+    [
+      [
+        "BEGIN;",
+        ...Array(5_000).fill("INSERT INTO book VALUES (1);"),
+        "INSERT INTO book VALUES (2);",
+        "COMMIT;",
+      ],
+      /Near lines 2 to 5003: .*FOREIGN KEY/,
+    ],
   ];
   for (const [lines, stderr] of wrong) t.match(await run(lines), { code: 1, stderr }, String(stderr));
   t.equal(await selectOne("SELECT count(*) FROM book"), 5_000);

@@ -13,7 +13,7 @@ import { type ApiResponse, jsonText } from "../http/api-response.ts";
 import { parseTimeoutMs, type RouteContext } from "../routes/route-context.ts";
 import { decodeUtf8, parseLevel } from "../routes/sql-handler.ts";
 import { NDJSON_HEADERS } from "../routes/watch-handler.ts";
-import { CURSOR, PIPELINE, parseBody, refuseLostPragma } from "./hrana-requests.ts";
+import { CURSOR, PIPELINE, parseBody, refuseLostState } from "./hrana-requests.ts";
 import { type EncodedStep, encodeCursorEntries } from "./hrana-results.ts";
 import { HranaStream } from "./hrana-stream.ts";
 
@@ -37,7 +37,7 @@ export class HranaHandler {
   pipeline(request: ApiRequest): Promise<ApiResponse> {
     return this.#respond(request, async (body, text) => {
       const { baton, requests } = parseBody(PIPELINE, body);
-      refuseLostPragma(requests);
+      refuseLostState(requests);
       const results: JsonValue[] = [];
       const next = await this.#inStream(request, baton, async (stream) => {
         for (const each of requests) if (!request.outgoing.destroyed) results.push(await stream.handle(each));

@@ -94,8 +94,8 @@ export type HranaStatement = v.InferOutput<typeof STATEMENT>;
 export type HranaStep = v.InferOutput<typeof STEP>;
 export type HranaRequest = v.InferOutput<typeof REQUEST>;
 
-/** Throws `wrong-shape` if the requests only set a PRAGMA and close their stream. The client would go on to rely on that PRAGMA. */
-export function refuseLostPragma(requests: readonly HranaRequest[]): void {
+/** Throws `wrong-shape` if the requests only set a PRAGMA or a savepoint, and close their stream. The client would go on to rely on it. */
+export function refuseLostState(requests: readonly HranaRequest[]): void {
   if (requests.at(-1)?.type !== "close") return;
   const texts = requests.flatMap((request) => {
     if (request.type === "batch") return request.batch.steps.map(({ stmt }) => stmt.sql);
@@ -103,12 +103,13 @@ export function refuseLostPragma(requests: readonly HranaRequest[]): void {
     return request.type === "sequence" ? request.sql : [];
   });
   const [sql] = texts;
-  if (texts.length !== 1 || !sql || !/^\s*pragma\b/i.test(sql) || !isShortSql([{ sql }])) return;
+  if (texts.length !== 1 || !sql || !/^\s*(?:pragma|savepoint)\b/i.test(sql) || !isShortSql([{ sql }]))
+    return;
   const check = checkStatement(sql);
-  if (!check.ok || !check.isScopedPragma) return;
+  if (check.ok ? !check.isScopedPragma : check.code !== "transaction-control") return;
   throw new TrivetError(
     "wrong-shape",
-    "This PRAGMA would have no effect, because the driver closes its connection after it. Send it in one call with the statements that need it.",
+    "This statement would have no effect, because the driver closes its connection after it. Send it in one call or transaction with the statements that need it.",
   );
 }
 

@@ -34,4 +34,5 @@ assert.deepEqual(rows("SELECT price FROM c_draft"), [[2.5]]);
 db.exec("ROLLBACK");
 assert.throws(() => rows("SELECT price FROM c_draft"), /no such table/);
 assert.throws(() => db.exec("COMMIT"), /no transaction is active/);
+assert.throws(() => db.exec("SAVEPOINT a"), /would have no effect/);
 process.stdout.write("passed\n");
