@@ -1,4 +1,4 @@
-import { hasAddress } from "../../services/failover/fence.ts";
+import { hasAddress } from "../../services/failover/address-probe.ts";
 import { KubeMirror, type KubeObject, warningEvent } from "../../services/kubernetes/node/kube-client.ts";
 import type { AddonContext, StartAddon } from "./addon.ts";
 

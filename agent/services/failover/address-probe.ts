@@ -1,5 +1,6 @@
 import { createSocket } from "node:dgram";
 import { readFile } from "node:fs/promises";
+import { networkInterfaces } from "node:os";
 import { type Clock, pause } from "../../platform/clock.ts";
 
 /** The port of the discard service (RFC 863). */
@@ -22,4 +23,9 @@ export async function findAddressOwner(address: string, clock: Clock): Promise<s
   const [, , , owner = null] =
     entries.find(([ip, , flags]) => ip === address && Number(flags) & ATF_COM) ?? [];
   return owner;
+}
+
+/** True if one of this box's interfaces has the address and its link is up. */
+export function hasAddress(ip: string): boolean {
+  return Object.values(networkInterfaces()).some((all) => all?.some(({ address }) => address === ip));
 }

@@ -19,7 +19,8 @@ import {
   probeKubelet,
   ReconnectGrace,
 } from "./failure-detector.ts";
-import { type Fence, failing, hasAddress, systemFence } from "./fence.ts";
+import { hasAddress } from "./address-probe.ts";
+import { type Fence, failing, systemFence } from "./fence.ts";
 import { FENCE_MS, LAST_LEASE, LEASE_MS, Lease, type LocalPods, RENEWAL, Takeovers } from "./lease.ts";
 import {
   parseRecord,

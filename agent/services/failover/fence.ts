@@ -98,11 +98,6 @@ function findInterface(
   return { device, obstacle: null };
 }
 
-/** True if one of this box's interfaces has the address and its link is up. */
-export function hasAddress(ip: string): boolean {
-  return Object.values(networkInterfaces()).some((all) => all?.some(({ address }) => address === ip));
-}
-
 function readGateways(): readonly string[] {
   const [, ...routes] = readFileSync("/proc/net/route", "latin1").split("\n");
   return routes.map((route) => addressInProc(route.split("\t")[2] ?? ""));
