@@ -79,7 +79,7 @@ t.test("a fleet's settings that need a restart", async (t) => {
     t.strictSame([await listening(4443), await listening(1883)].flat(), Array(6).fill(true));
     await site.untilAll("a box holds the site address", ({ failover }) => Boolean(failover?.holder));
     const probe = `require("https").get("https://${SITE_ADDRESS}:4443/status", { rejectUnauthorized: false }, (r) => console.log(r.resume().statusCode))`;
-    t.equal((await desk.run("node", "-e", probe)).trim(), "401");
+    t.equal((await desk.run("/usr/lib/trivet/node", "-e", probe)).trim(), "401");
   });
 
   await site.startSelling();
