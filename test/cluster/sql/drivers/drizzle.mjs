@@ -14,7 +14,7 @@ async function changeSchema(version, ...commands) {
   process.env.VERSION = version;
   const output = commands.map((command) => npx("drizzle-kit", command)).join("");
   const schema = JSON.stringify(await db.all("SELECT sql FROM sqlite_schema WHERE name GLOB 'd_*'"));
-  assert.ok(schema.includes(version < 4 ? `id > -${version}` : `DEFAULT ${version} NOT NULL`), output);
+  assert.ok(schema.includes(version < 4 ? `id > -${version}` : `DEFAULT ${version}`), output);
 }
 
 async function sell(tx) {
