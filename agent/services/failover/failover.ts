@@ -11,6 +11,7 @@ import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import { pauseAtMost } from "../../platform/clock.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { hasAddress } from "./address-probe.ts";
 import {
   FAILOVER_STATUS,
   type FailoverStatus,
@@ -19,7 +20,6 @@ import {
   probeKubelet,
   ReconnectGrace,
 } from "./failure-detector.ts";
-import { hasAddress } from "./address-probe.ts";
 import { type Fence, failing, systemFence } from "./fence.ts";
 import { FENCE_MS, LAST_LEASE, LEASE_MS, Lease, type LocalPods, RENEWAL, Takeovers } from "./lease.ts";
 import {
