@@ -141,7 +141,10 @@ export class ScriptRunner {
         throw atLine(first.line, error);
       });
     const outcome = await this.#shell.connection.run(statements.map(({ sql }) => sql));
-    for (const result of shown(statements, outcome)) printResults(this.#shell, [result]);
+    const results = shown(statements, outcome);
+    // With --json, each statement outside a transaction has a response of its own.
+    if (this.#shell.isJson) for (const result of results) printResults(this.#shell, [result]);
+    else printResults(this.#shell, results);
     const isCommitted = outcome.results.length > 0 && !this.#shell.connection.isInTransaction;
     this.#hasWritten ||= isCommitted && statements.some(writes);
     const { line = part.lastLine } = statements[outcome.results.length] ?? {};

@@ -19,10 +19,13 @@ const BEGIN = /^BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?(?: TRANSACTION(?: \w+)
 const END = /^(COMMIT|END|ROLLBACK)(?: TRANSACTION)?$/;
 const SAVEPOINT = /^(?:SAVEPOINT|RELEASE(?: SAVEPOINT)?|ROLLBACK(?: TRANSACTION)? TO(?: SAVEPOINT)?) \?$/;
 const CONTROL_VERBS = ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"];
+/** Spares most statements the tokenizer. */
+const MAY_CONTROL = new RegExp(`\\b(?:${CONTROL_VERBS.join("|")})\\b`, "i");
 const CONTROL_TOKENS_MAX = 8;
 
 /** Returns null unless `sql` is one valid control statement. `BEGIN TRANSACTION READONLY` is libSQL's extension. */
 export function parseControl(sql: string): Control | null {
+  if (!MAY_CONTROL.test(sql)) return null;
   const { verb, tokens, isExplain, hasSecond } = readSqlShape(sql, CONTROL_TOKENS_MAX);
   if (isExplain || hasSecond || !CONTROL_VERBS.includes(verb)) return null;
   const words = Array.from({ length: tokens.length }, (_, at) => tokens.text(at).toUpperCase());
