@@ -1,4 +1,6 @@
+import { execFile } from "node:child_process";
 import { setTimeout as delay } from "node:timers/promises";
+import { promisify } from "node:util";
 import { t } from "tap";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { changesIn } from "../../harness/problems.ts";
@@ -79,7 +81,9 @@ t.test("a fleet's settings that need a restart", async (t) => {
     t.strictSame([await listening(4443), await listening(1883)].flat(), Array(6).fill(true));
     await site.untilAll("a box holds the site address", ({ failover }) => Boolean(failover?.holder));
     const probe = `require("https").get("https://${SITE_ADDRESS}:4443/status", { rejectUnauthorized: false }, (r) => console.log(r.resume().statusCode))`;
-    t.equal((await desk.run("/usr/lib/trivet/node", "-e", probe)).trim(), "401");
+    // The desk has no Node of its own.
+    const [program = "", ...args] = [...desk.place.enter, process.execPath, "-e", probe];
+    t.equal((await promisify(execFile)(program, args)).stdout.trim(), "401");
   });
 
   await site.startSelling();
