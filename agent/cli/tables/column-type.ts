@@ -2,7 +2,7 @@ import { CURRENCY, DATES, isWrittenIn, NUMBERS } from "./notations.ts";
 import type { Cell, Source, ValueType } from "./source.ts";
 
 /** Text that a number would not keep, as in a barcode or a phone number: a leading zero or plus, more digits than a REAL has, or 12E3. */
-export const CODE = /^(?:-?0\d+|\+\d.*|\d+E\d+)$/i;
+export const CODE = /^(?:-?0\d+|\+\d.*|\d+E\d+)$/;
 const LONG_CODE = /^\d{16,}$/;
 /** These could be numbers with marks between their thousands, but a column of them has phone or article numbers. */
 const GROUPED_CODE = /^\d+(?: |\.\d+\.)[\d .]+$/;
