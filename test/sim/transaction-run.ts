@@ -112,7 +112,9 @@ class TransactionRun {
     ];
     const outcome = await body(session).catch(async (error: unknown) => {
       endOfTransaction(error);
-      await this.#control(session, "ROLLBACK").catch(endOfTransaction);
+      // Its BEGIN may never have reached a box.
+      if (session.state.transaction !== null)
+        await this.#control(session, "ROLLBACK").catch(endOfTransaction);
       return "aborted" as const;
     });
     this.#history.push({
