@@ -217,7 +217,7 @@ t.test("an operator works at remote sites", async (t) => {
       { event: "tunnel ended", who: "grant:ana", reason: "The grant of ana has been revoked." },
       { event: "request accepted", who: "grant:bo", from: "tunnel", what: "POST /boot" },
       { event: "login rejected", service: "tunnel", who: "grant:ana" },
-      { event: "request ended", who: "grant:ana", sql: `["SELECT 'ana was here'"]`, status: 200 },
+      { event: "request ended", who: "grant:ana", sql: "SELECT 'ana was here'", status: 200 },
       { event: "request accepted", who: "grant:ana", what: "GET /db/backup" },
       { event: "request refused", who: "grant:ana", what: "POST /cluster/access?name=x&role=reader" },
       { event: "request accepted", what: "POST /cluster/access?name=plugs&role=reader&topics=plug%2F%23" },

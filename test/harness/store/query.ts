@@ -1,3 +1,4 @@
+import { RESULTS } from "../../../agent/core/store/data/codecs.ts";
 import type {
   CommandResult,
   Query,
@@ -15,4 +16,9 @@ export async function runQuery<Options>(
   const results = await target.query({ json: formatStatements(statements), format: null }, options);
   if (typeof results === "string") throw new Error("A query without a format has returned a text.");
   return results;
+}
+
+/** Returns results as a session keeps them for a retry, which is without their `RowDetails`. */
+export function asKept(results: CommandResult): CommandResult {
+  return RESULTS.decode(RESULTS.encode(results));
 }

@@ -146,7 +146,15 @@ t.test("a request that the leader keeps refusing immediately is retried until it
       level: "linearizable",
       timeoutMs: DEADLINE_MS,
     }),
-    [{ kind: "rows", columns: ["1"], types: ["integer"], values: [[1]] }],
+    [
+      {
+        kind: "rows",
+        columns: ["1"],
+        types: ["integer"],
+        values: [[1]],
+        details: { declaredTypes: [null], wholeReals: [], lastInsertId: 0 },
+      },
+    ],
   );
   t.equal(refusals, 60);
 });

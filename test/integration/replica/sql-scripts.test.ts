@@ -3,9 +3,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t, { type Test } from "tap";
 import { decodeScript, splitScript } from "../../../agent/core/datastore/split-script.ts";
-import { RESULTS } from "../../../agent/core/store/data/codecs.ts";
 import type { CommandResult } from "../../../agent/core/store/data/types.ts";
-import { runQuery } from "../../harness/store/query.ts";
+import { asKept, runQuery } from "../../harness/store/query.ts";
 import { type ServiceNode, ServiceTrio } from "../../harness/store/service-trio.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { sampleCounts, sampleStatements } from "./sample-scripts.ts";
@@ -152,8 +151,7 @@ t.test("a retry gets the original response, even if the write dropped a table", 
   const first = await sql.execute(statements, options);
   t.match(first, { length: 6, 4: { rowsAffected: 2 }, 5: { values: [[2]] } });
   await requireDone(t, ["DROP TABLE sale"]);
-  // A session keeps no `RowDetails`.
-  t.strictSame(await sql.execute(statements, options), RESULTS.decode(RESULTS.encode(first)));
+  t.strictSame(await sql.execute(statements, options), asKept(first));
 });
 
 t.test("foreign keys are checked when they are switched back on, and a violating row is named", async (t) => {

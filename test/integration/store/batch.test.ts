@@ -1,5 +1,6 @@
 import t, { type Test } from "tap";
 import type { BatchCommand, CommandResult, SqlWrite } from "../../../agent/core/store/data/types.ts";
+import { asKept } from "../../harness/store/query.ts";
 import {
   batchOf,
   commandEntry,
@@ -68,7 +69,7 @@ t.test(
     await node.reopen();
     const again = await apply(node, writes, session);
     t.strictSame(outcomesOf(again), ["rows", "answer-too-large", "rows"]);
-    t.same([again[0], again[2]], [first[0], first[2]]);
+    t.same([again[0], again[2]], [asKept(first[0] ?? []), asKept(first[2] ?? [])]);
     t.same(await node.rows("SELECT count(*) FROM t"), [[3]]);
   },
 );

@@ -5,6 +5,7 @@ import {
   SESSIONS_MAX,
 } from "../../../agent/core/store/data/limits.ts";
 import type { CommandResult, SessionGuard } from "../../../agent/core/store/data/types.ts";
+import { asKept } from "../../harness/store/query.ts";
 import {
   batchOf,
   commandEntry,
@@ -54,7 +55,7 @@ t.test("commands of a session", async (t) => {
     const incidents = [async () => undefined, () => node.reopen(), () => killWorker(node)];
     for (const incident of incidents) {
       await incident();
-      t.strictSame(await execute(node, { id, sequence: 1 }, ...insert), first);
+      t.strictSame(await execute(node, { id, sequence: 1 }, ...insert), asKept(first));
     }
     t.same(await node.rows("SELECT count(*) FROM t"), [[2]]);
   });
