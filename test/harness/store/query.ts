@@ -1,4 +1,3 @@
-import { RESULTS } from "../../../agent/core/store/data/codecs.ts";
 import type {
   CommandResult,
   Query,
@@ -20,5 +19,9 @@ export async function runQuery<Options>(
 
 /** Returns results as a session keeps them for a retry, which is without their `RowDetails`. */
 export function asKept(results: CommandResult): CommandResult {
-  return RESULTS.decode(RESULTS.encode(results));
+  return results.map((result) => {
+    if (result.kind !== "rows") return result;
+    const { details: _, ...kept } = result;
+    return kept;
+  });
 }
