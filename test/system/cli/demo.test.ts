@@ -145,7 +145,7 @@ async function demo(): Promise<void> {
         const body = Buffer.concat(await request.toArray());
         const answer = await fetch(`${apiOf(2)}${request.url}`, { method: "POST", body });
         const text = await answer.text();
-        if (!text.includes("rows_affected")) return void response.writeHead(answer.status).end(text);
+        if (!text.includes('"affected_row_count":1')) return void response.writeHead(answer.status).end(text);
         lostCount += 1;
         response.destroy();
       }).listen(4001, "127.0.0.1");

@@ -179,14 +179,14 @@ await t.test("the total never changes, and the history is strictly serializable"
 await t.test("both checks fail for a planted bug: every statement commits by itself", async (t) => {
   const directory = newDirectory("planted");
   cpSync(dirname(BUNDLE), directory, { recursive: true });
-  // This is where `SqlConnection` chooses between `#runAlone` and `#runWithin`.
-  const choice = /return \w+===null\?(this\.#[\w$]+\((\w+)\)):this\.#[\w$]+\(\w+,\2\)/;
+  // This is where `SqlConnection` sends a statement to `#runWithin`.
+  const choice = /if\(([\w$]+)!==null\)return this\.#[\w$]+\(\1,[\w$]+\([\w$,]+\)\);/;
   const paths = readdirSync(directory, { recursive: true, encoding: "utf8" })
     .filter((name) => name.endsWith(".mjs"))
     .map((name) => join(directory, name));
   const planted = paths.filter((path) => choice.test(readFileSync(path, "utf8")));
   t.equal(planted.length, 1);
-  for (const path of planted) writeFileSync(path, readFileSync(path, "utf8").replace(choice, "return $1"));
+  for (const path of planted) writeFileSync(path, readFileSync(path, "utf8").replace(choice, ""));
   const { history, totals } = await play(t, 1, join(directory, "trivet.mjs"));
   t.ok(totals.size > 1);
   t.not(findAnomaly(history), null);
