@@ -51,6 +51,19 @@ await t.test("a script has one connection, with its rowid, its PRAGMAs and its s
   t.equal(stderr, "ROLLBACK: the transaction was not applied.\n");
 });
 
+await t.test("the last rowid may be 0, and a table without rowids leaves it as it is", async (t) => {
+  const steps = [
+    "INSERT INTO tag VALUES (5); INSERT INTO link VALUES (random()); SELECT last_insert_rowid() AS n;",
+    "INSERT INTO tag VALUES (0); SELECT last_insert_rowid() AS n; DELETE FROM tag;",
+  ];
+  const tables =
+    "CREATE TABLE tag (id INTEGER PRIMARY KEY); CREATE TABLE link (a PRIMARY KEY) WITHOUT ROWID;";
+  t.match(await run([tables, ...steps, "BEGIN;", ...steps, "COMMIT;"]), {
+    code: 0,
+    stdout: /^(n\n5\nn\n0\n){2}$/,
+  });
+});
+
 await t.test("while foreign keys are off, several transactions commit as one", async (t) => {
   const script = (parent: number) => [
     "PRAGMA foreign_keys = OFF;",

@@ -27,6 +27,8 @@ export interface ConnectionState {
 export interface Counters {
   readonly lastInsertId: number | bigint;
   readonly changes: number;
+  /** The table of a later INSERT that has reported the rowid 0. That is either its rowid, or means that it has set none. */
+  readonly doubtfulTable?: string | undefined;
 }
 
 export interface TransactionState {
@@ -58,6 +60,6 @@ export const CONNECTION_STATE = struct<ConnectionState>({
       failure: nullable(text),
     }),
   ),
-  counters: optional(struct<Counters>({ lastInsertId: int64, changes: uint })),
+  counters: optional(struct<Counters>({ lastInsertId: int64, changes: uint, doubtfulTable: optional(text) })),
   hasFailedCommit: optional(bool),
 });

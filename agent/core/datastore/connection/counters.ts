@@ -14,6 +14,10 @@ const COUNTER = /\b(?:last_insert_rowid|changes)\b/i;
 /** Matches a replaced call, and captures the original. */
 const REPLACED = /\(\/\*counter\*\/.*?\/\*(.*?)\*\/\)/g;
 
+export function mayReadRowid({ sql }: SqlStatement): boolean {
+  return /\blast_insert_rowid\b/i.test(sql);
+}
+
 /** Returns the counters after a statement has given this result. */
 export function countAfter(
   before: Counters | undefined,
@@ -21,10 +25,12 @@ export function countAfter(
   result: StatementResult,
 ): Counters | undefined {
   if (!check.ok || !isWrite(check) || !COUNTED_VERBS.has(check.traits.verb)) return before;
-  const count = (rowid: number | bigint, changes: number): Counters => ({
-    lastInsertId: rowid || (before?.lastInsertId ?? 0),
-    changes,
-  });
+  const { verb, table } = check.traits;
+  const count = (rowid: number | bigint, changes: number): Counters => {
+    if (rowid !== 0) return { lastInsertId: rowid, changes };
+    const isDoubtful = changes > 0 && table !== null && (verb === "INSERT" || verb === "REPLACE");
+    return { lastInsertId: 0, ...before, changes, ...(isDoubtful && { doubtfulTable: table }) };
+  };
   if (result.kind === "changed") return count(result.lastInsertId, result.rowsAffected);
   return result.kind === "rows" ? count(result.details?.lastInsertId ?? 0, result.values.length) : before;
 }

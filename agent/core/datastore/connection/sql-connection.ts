@@ -1,4 +1,4 @@
-import { errorTraits } from "../../../platform/errors.ts";
+import { errorTraits, parseErrorCode } from "../../../platform/errors.ts";
 import { count } from "../../../platform/text/count.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { ParseQueue } from "../../replica/parse-queue.ts";
@@ -23,6 +23,7 @@ import {
 } from "../../store/sql/pragma-check.ts";
 import { joinResults, splitString } from "../../store/sql/split-strings.ts";
 import { checkStatement, type SqlCheck } from "../../store/sql/sql-check.ts";
+import { quoteName } from "../../store/sql/sql-tokens.ts";
 import {
   type Control,
   isWrite,
@@ -39,7 +40,7 @@ import {
   NEW_CONNECTION,
   type TransactionState,
 } from "./connection-state.ts";
-import { countAfter, restoreColumnNames, withCounters } from "./counters.ts";
+import { countAfter, mayReadRowid, restoreColumnNames, withCounters } from "./counters.ts";
 
 interface SqlConnectionOptions {
   readonly sql: SqlService;
@@ -161,6 +162,7 @@ export class SqlConnection {
     const local = this.#runLocally(first);
     if (local !== null) return [local];
     if (this.#resultBytes > QUERY_RESULT_LIMITS.bytes) throw tooManyResults();
+    if (mayReadRowid(first.statement)) await this.#settleRowid();
     const change = parseColumnChange(first.statement.sql);
     if (change !== null) return [await changeColumn(this, change)];
     if (transaction !== null) return this.#runWithin(transaction, takeWhile(pieces, from, mayShareStep));
@@ -169,6 +171,19 @@ export class SqlConnection {
     const grouped = takeWhile(pieces, from, ({ statement }) => group.add(statement.sql));
     const lastWrite = grouped.findLastIndex(({ check }) => isWrite(check));
     return this.#write(grouped.slice(0, lastWrite + 1), group);
+  }
+
+  /** Finds out whether the last rowid is 0. See `Counters.doubtfulTable`. */
+  async #settleRowid(): Promise<void> {
+    if (this.#counters?.doubtfulTable === undefined) return;
+    const { doubtfulTable, lastInsertId, changes } = this.#counters;
+    const sql = `SELECT 1 FROM ${quoteName(doubtfulTable)} WHERE _rowid_ = 0`;
+    const [result] = await this.run([{ sql, parameters: [] }]);
+    // SQLite's own error means that the table has no rowids.
+    if (result?.kind === "error" && result.code !== "sql-error")
+      throw new TrivetError(parseErrorCode(result.code), result.message);
+    const isZero = result?.kind === "rows" && result.values.length > 0;
+    this.#counters = { lastInsertId: isZero ? 0 : lastInsertId, changes };
   }
 
   /** Returns the result of a statement that needs no database, or null for any other. */
@@ -398,7 +413,7 @@ function takeWhile(
 
 function mayShareStep(piece: Piece): boolean {
   const isOwn = piece.control !== null || parseColumnChange(piece.statement.sql) !== null;
-  return !isOwn && !isIgnoredInTransaction(piece);
+  return !isOwn && !isIgnoredInTransaction(piece) && !mayReadRowid(piece.statement);
 }
 
 /** Drops the results of the PRAGMAs that were sent first, unless one of those has failed. */
