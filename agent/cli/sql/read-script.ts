@@ -1,5 +1,5 @@
 import { notUtf8 } from "../../core/datastore/split-script.ts";
-import { VALUE_BYTES_MAX } from "../../core/store/data/limits.ts";
+import { TOKENS_MAX, VALUE_BYTES_MAX } from "../../core/store/data/limits.ts";
 import { findStatements } from "../../core/store/sql/sql-shape.ts";
 import { tokenizeSql } from "../../core/store/sql/sql-tokens.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -14,6 +14,9 @@ export interface ScriptStatement {
 const STATEMENT_LENGTH_MAX = 3 * VALUE_BYTES_MAX;
 /** An unfinished statement of this length is scanned again only once it has doubled, which keeps the time linear. */
 const LONG_LENGTH = 64 * 1024;
+
+/** The tokenizer reserves memory for the most tokens that it may find, which for a long text would be nine times its size. */
+const TOKENS_AT_ONCE = 2 * TOKENS_MAX;
 
 /** Splits a text that arrives in pieces into statements. */
 export class ScriptSplitter {
@@ -38,11 +41,7 @@ export class ScriptSplitter {
     if (!isDue && this.#rest.length <= STATEMENT_LENGTH_MAX) return [];
     const statements = this.#take({ isEnd: false });
     if (this.#rest.length <= STATEMENT_LENGTH_MAX) return statements;
-    const limit = `${STATEMENT_LENGTH_MAX / 2 ** 20} MiB`;
-    throw new TrivetError(
-      "too-large",
-      `The statement near line ${this.#line} exceeds the limit of ${limit}. Is a quote missing?`,
-    );
+    throw this.#tooLarge(`${STATEMENT_LENGTH_MAX / 2 ** 20} MiB`);
   }
 
   /** Returns the remaining statements. The last one needs no semicolon. */
@@ -58,15 +57,26 @@ export class ScriptSplitter {
       this.#line += countLines(text.slice(done, offset));
       done = offset;
     };
-    for (const { tokens, endOffset } of findStatements(tokenizeSql(text))) {
+    const all = tokenizeSql(text, TOKENS_AT_ONCE);
+    const isCut = all.length === TOKENS_AT_ONCE;
+    for (const { tokens, endOffset } of findStatements(all)) {
       advance(tokens.offset(0));
-      if (endOffset === null && !isEnd) break;
+      if (endOffset === null && (isCut || !isEnd)) break;
       statements.push({ sql: tokens.written(tokens.length), line: this.#line });
       advance(endOffset ?? text.length);
     }
     this.#rest = text.slice(done);
     this.#scannedLength = this.#rest.length;
-    return statements;
+    if (!isCut) return statements;
+    if (done === 0) throw this.#tooLarge(`${TOKENS_MAX} SQL tokens`);
+    return [...statements, ...this.#take({ isEnd })];
+  }
+
+  #tooLarge(limit: string): TrivetError {
+    return new TrivetError(
+      "too-large",
+      `The statement near line ${this.#line} exceeds the limit of ${limit}.`,
+    );
   }
 }
 

@@ -88,3 +88,15 @@ t.test("readScript() stops at a statement that never ends", async (t) => {
     message: /line 2 .* limit of 48 MiB/,
   });
 });
+
+t.test("readScript() takes any number of tokens at once, but not in one statement", async (t) => {
+  const statements = await read(`${`SELECT ${"1,".repeat(100_000)}1;\n`.repeat(6)}SELECT 2`);
+  t.strictSame(
+    statements.map(({ sql }) => sql.length),
+    [...Array(6).fill(200_008), 8],
+  );
+  await t.rejects(
+    read(`SELECT 1;\nSELECT ${"1,".repeat(300_000)}1;`),
+    /line 2 .* limit of 262144 SQL tokens/,
+  );
+});
