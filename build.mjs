@@ -21,6 +21,8 @@ const PAGE_BYTES_MAX = 60_000;
 const WASM = "node_modules/node-sqlite3-wasm/dist/node-sqlite3-wasm.wasm";
 const LAUNCHER = "agent/launch.ts";
 const MAIN = "agent/main.ts";
+/** It runs as a process of its own, and shares its libraries with the agent, in the same directory. */
+const ADDONS = "agent/privileged/addons/main.ts";
 const AGENT = "agent/agent.ts";
 /** The files that import an optional part of the agent on demand. */
 const SERVICE_LOADERS = /(?:services?|discovery|create-router)\.ts$/;
@@ -28,7 +30,6 @@ const SERVICE_LOADERS = /(?:services?|discovery|create-router)\.ts$/;
 const PROGRAMS = {
   "store-worker": "agent/core/store/worker/store-worker.ts",
   hardware: "agent/core/placement/measure/hardware-program.ts",
-  addons: "agent/privileged/addons/main.ts",
   broker: "agent/head-office/gate/main.ts",
   backups: "agent/head-office/backup-store/main.ts",
 };
@@ -126,15 +127,6 @@ const PATCHES = [
     ["result += ", "void "],
     ["return result;", "return JSON.parse(text.slice(start, i));"],
   ]),
-  // js-yaml defines its tags and schemas when it loads. Marked as pure, those that a program does not use are left out.
-  patch(
-    "js-yaml",
-    /node_modules.js-yaml.dist.js-yaml\.mjs$/,
-    ["defineScalarTag(", "defineSequenceTag(", "defineMappingTag(", "new Schema("].map((call) => [
-      ` = ${call}`,
-      ` = /* @__PURE__ */ ${call}`,
-    ]),
-  ),
 ];
 
 /** The other client of `pg` needs a native addon, which no box has. */
@@ -185,7 +177,7 @@ const BUNDLE = {
 const { metafile } = await build({
   ...BUNDLE,
   plugins: [...BUNDLE.plugins, withoutNativePg],
-  entryPoints: { trivet: LAUNCHER },
+  entryPoints: { trivet: LAUNCHER, addons: ADDONS },
   splitting: true,
 });
 const programs = await build({ ...BUNDLE, entryPoints: PROGRAMS });
