@@ -3,6 +3,8 @@ import type { Cell, Source, ValueType } from "./source.ts";
 
 /** Text that a number would not keep, as in a barcode or a phone number: a leading zero or plus, more digits than a REAL has, or 12E3. */
 export const CODE = /^(?:-?0\d+|\+\d.*|\d+E\d+)$/;
+/** This is a number beside others that have a fraction. Elsewhere it is more likely a hexadecimal code, since programs write 1e+21. */
+export const BARE_EXPONENT = /^\d+e\d+$/;
 const LONG_CODE = /^\d{16,}$/;
 /** These could be numbers with marks between their thousands, but a column of them has phone or article numbers. */
 const GROUPED_CODE = /^\d+(?: |\.\d+\.)[\d .]+$/;
@@ -39,6 +41,7 @@ export class TypeGuess {
   #dates = 0;
   #hasCode = false;
   #hasFraction = false;
+  #hasBareExponent = false;
 
   add(text: Cell): void {
     if (!text) return;
@@ -48,7 +51,10 @@ export class TypeGuess {
       this.#integers++;
       this.#numbers++;
     } else if (DATES.plain.test(text)) this.#dates++;
-    else if (NUMBERS.plain.test(text)) {
+    else if (BARE_EXPONENT.test(text)) {
+      this.#numbers++;
+      this.#hasBareExponent = true;
+    } else if (NUMBERS.plain.test(text)) {
       this.#numbers++;
       this.#hasFraction = true;
     } else if (CODE.test(text) || LONG_CODE.test(text)) this.#hasCode = true;
@@ -60,7 +66,7 @@ export class TypeGuess {
 
   /** The type that most values have, so that a slip such as `2.5O` is refused and does not make the column text. */
   get type(): ValueType {
-    if (this.#hasCode) return "TEXT";
+    if (this.#hasCode || (this.#hasBareExponent && !this.#hasFraction)) return "TEXT";
     if (this.#dates > this.#values / 2) return "DATE";
     if (this.#numbers > this.#values / 2) return this.#hasFraction ? "REAL" : "INTEGER";
     return "TEXT";

@@ -1,4 +1,4 @@
-import { CODE } from "./column-type.ts";
+import { BARE_EXPONENT, CODE } from "./column-type.ts";
 import { CURRENCY, DATES, type Notation, NUMBERS, readTime } from "./notations.ts";
 import type { ValueType } from "./source.ts";
 
@@ -87,6 +87,7 @@ function numberConverter({ type, origin }: Field, read: Read): (text: string) =>
   return (text) => {
     if (type !== "INTEGER" && (text === "Inf" || text === "-Inf")) return Number(`${text}inity`);
     if (origin !== "declared" && CODE.test(text)) return undefined;
+    if (origin !== "declared" && type === "INTEGER" && BARE_EXPONENT.test(text)) return undefined;
     const number = read(NUMBERS, text);
     if (typeof number !== "string") return number;
 

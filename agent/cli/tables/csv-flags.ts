@@ -6,11 +6,14 @@ export const CSV_FLAGS: readonly FlagSpec[] = [
   { name: "encoding", placeholder: "NAME", doc: "the file's encoding (default utf-8)" },
   { name: "decimal", placeholder: "point|comma", doc: "the decimal mark, if the file leaves it open" },
   { name: "dates", placeholder: "dmy|mdy", doc: "the order of day and month, if the file leaves it open" },
+  { name: "all-rows", doc: "take every line below the first as a row, even an empty one or totals" },
 ];
 
 export interface CsvFormat extends Conventions {
   /** A label that `TextDecoder` knows. */
   readonly encoding: string;
+  /** True if the file has nothing but its header and its rows, as a program's export has. */
+  readonly hasOnlyRows: boolean;
 }
 
 export function parseCsvFormat(args: ParsedArguments): CsvFormat {
@@ -18,5 +21,6 @@ export function parseCsvFormat(args: ParsedArguments): CsvFormat {
     encoding: args.text("encoding") ?? "utf-8",
     decimal: parseChoice(args, "decimal", ["point", "comma"]),
     dates: parseChoice(args, "dates", ["dmy", "mdy"]),
+    hasOnlyRows: args.has("all-rows"),
   };
 }

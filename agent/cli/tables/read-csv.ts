@@ -7,9 +7,9 @@ import { type CsvLayout, findLayout } from "./csv-layout.ts";
 import { CsvRecords } from "./csv-records.ts";
 import { countLineEnds, decodeFile } from "./decode-file.ts";
 import { DATES, isWrittenIn, NUMBERS } from "./notations.ts";
+import { ReportRows } from "./report-rows.ts";
 import type { RowSpool } from "./row-spool.ts";
 import { type Cell, placeOf, type Row, type Source } from "./source.ts";
-import { isTotals } from "./totals.ts";
 
 /** SQLite's limit. */
 const COLUMNS_MAX = 2_000;
@@ -34,7 +34,7 @@ export async function readCsv(request: CsvRequest, spool: RowSpool): Promise<Csv
   const pieces = decodeFile(path, format.encoding);
   try {
     const { value: start } = await pieces.next();
-    const layout = findLayout(start, names);
+    const layout = findLayout(start, names, format.hasOnlyRows);
     const records = new CsvRecords(layout.separator, 1 + countLineEnds(layout.preamble));
     const table = new CsvTable(request, layout, spool);
     table.add(records.push(start.slice(layout.preamble.length)));
@@ -56,8 +56,9 @@ class CsvTable {
   #header: Row | undefined;
   /** The number of fields in the first row. It may differ from the header's by empty ones at the end. */
   #width: number | undefined;
-  #last: Row | undefined;
+  readonly #reportRows = new ReportRows();
   #emptyRows = 0;
+  #followsEmptyRow = false;
 
   constructor(request: CsvRequest, layout: CsvLayout, spool: RowSpool) {
     this.#request = request;
@@ -68,9 +69,12 @@ class CsvTable {
   add(records: readonly Row[]): void {
     for (const [line, fields] of records) {
       const cells = this.#request.keepsEmptyText ? fields : fields.map((field) => field || null);
-      if (cells.every((cell) => cell === null)) this.#emptyRows++;
+      const keepsEmptyRow = this.#request.format.hasOnlyRows && this.#header !== undefined;
+      const isSkipped = !keepsEmptyRow && cells.every((cell) => cell === null);
+      if (isSkipped) this.#emptyRows++;
       else if (this.#header) this.#addRow([line, cells], this.#header);
       else this.#setHeader([line, cells.map((cell) => cell?.trim() || null)]);
+      this.#followsEmptyRow = isSkipped;
     }
   }
 
@@ -95,16 +99,23 @@ class CsvTable {
       );
     if (cells.length !== this.#width)
       throw new Error(`line ${line} has ${count(cells.length, "field")} instead of ${this.#width}`);
-    this.#last = [line, cells.filter((_, nth) => names[nth])];
-    this.#spool.add(this.#last);
+    const row: Row = [line, cells.filter((_, nth) => names[nth])];
+    this.#spool.add(row);
+    this.#reportRows.add(row, this.#followsEmptyRow);
   }
 
-  /** False if the supposed header may as well be a row, as it may if the rows have only words too. */
-  #isHeader(columns: Source["columns"]): boolean {
+  /** Throws if the supposed header may as well be a row below a title, or a title above the header. */
+  #assertHeader(line: number, columns: Source["columns"]): void {
     const known = { columns: (this.#request.names ?? []).map((name) => ({ name })) };
-    if (columns.every(({ name }) => placeOf(known, name) >= 0)) return true;
-    const isTyped = (cell: Cell): boolean => [NUMBERS, DATES].some((each) => isWrittenIn(each, cell ?? ""));
-    return Iterator.from(this.#spool).some(([, cells]) => cells.some(isTyped));
+    if (columns.every(({ name }) => placeOf(known, name) >= 0)) return;
+    if (this.#layout.hasTitle && !Iterator.from(this.#spool).some(hasTypedCell))
+      throw new Error(
+        `either line ${line} or the text above it names the columns. Delete a title, or else name every column, and quote values that have a separator`,
+      );
+    if (this.#layout.isHeaderProse && !Iterator.from(this.#spool).take(1).some(hasTypedCell))
+      throw new Error(
+        `line ${line} may be a title, because only it has spaces after its separators. Delete it, or else pass --all-rows`,
+      );
   }
 
   finish(): CsvSource {
@@ -113,17 +124,22 @@ class CsvTable {
     const columns = names.flatMap((name) => (name ? { name } : []));
     const repeated = columns.find(({ name }, nth) => placeOf({ columns }, name) < nth);
     if (repeated) throw new Error(`the column ${repeated.name} appears twice`);
-    if (this.#last && isTotals(this.#last, this.#spool))
-      throw new Error(`line ${this.#last[0]} is a row of totals. Delete it, or move it up if it is data`);
-    if (this.#layout.hasTitle && !this.#isHeader(columns))
-      throw new Error(
-        `either line ${line} or the text above it names the columns. Delete a title, or else name every column, and quote values that have a separator`,
-      );
+    const added = this.#request.format.hasOnlyRows ? undefined : this.#reportRows.describe(this.#spool);
+    if (added) throw new Error(`${added}. Delete it, or pass --all-rows if it is data`);
+    this.#assertHeader(line, columns);
     const title = basename(this.#request.path);
     const notes: string[] = [];
     if (this.#layout.hasTitle) notes.push(`${title}: skipped the title above line ${line}`);
-    if (this.#emptyRows > 0) notes.push(`${title}: skipped ${count(this.#emptyRows, "empty row")}`);
+    if (this.#emptyRows > 0)
+      notes.push(
+        `${title}: skipped ${count(this.#emptyRows, "empty row")}. To keep them as NULLs, pass --all-rows`,
+      );
     const { separator } = this.#layout;
     return { title, columns, rows: this.#spool, conventions: this.#request.format, separator, notes };
   }
+}
+
+/** True if a row has a number or a date, which a header has not. */
+function hasTypedCell([, cells]: Row): boolean {
+  return cells.some((cell: Cell) => isWrittenIn(NUMBERS, cell ?? "") || isWrittenIn(DATES, cell ?? ""));
 }

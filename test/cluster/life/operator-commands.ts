@@ -102,12 +102,14 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
       const rng = seededRng(SEED);
       await agent.execute([`CREATE TABLE drawn (${COLUMNS})`, `CREATE TABLE copy (${COLUMNS})`]);
       await agent.execute([`INSERT INTO drawn VALUES ${drawRows(rng, 2_000)}`]);
+      await agent.execute(["INSERT INTO drawn DEFAULT VALUES"]);
       const csv = join(cluster.directory, "drawn.csv");
       await writeFile(
         csv,
         (await runTrivet(["sql", "--mode", "raw-csv", "SELECT * FROM drawn", ...api])).stdout,
       );
-      t.match(await runTrivet(["import", csv, "copy", ...api]), { code: 0, stdout: /copy: 2000 rows/ });
+      const imported = await runTrivet(["import", "--all-rows", csv, "copy", ...api]);
+      t.match(imported, { code: 0, stdout: /copy: 2001 rows/ });
       t.strictSame(await agent.rows(`${selectExactly("drawn")} EXCEPT ${selectExactly("copy")}`), []);
       await agent.execute(["DROP TABLE drawn", "DROP TABLE copy"]);
     },

@@ -150,6 +150,7 @@ for (const read of [imported, published]) {
       ["007", "7"],
       ["+4930123", "+4940123"],
       ["12E3", "12000"],
+      ["1e5", "2e3", "417"],
       ["-007", "-7"],
       ["Marlboro 20 2024", "Decaf 12 2023"],
       ["100.200.300", "100.200.301"],
@@ -157,6 +158,7 @@ for (const read of [imported, published]) {
       ["12345678901234567890", "1"],
     ])
       t.strictSame(await valuesOf(fileOf(codes)), codes);
+    t.strictSame(await valuesOf(fileOf(["0.5", "1e3"])), [0.5, 1000], "beside a fraction, it is a number");
     await t.rejects(read(fileOf(["1.1", "1.10"])), /line 3: v is "1.10", which equals "1.1" as a number/);
     await t.rejects(read(fileOf(["1", "2", "2.5O"])), /line 4: v is "2.5O", which is not an INTEGER/);
     t.strictSame(await read("sku\n1.1\n1.10\n"), [{ sku: "1.1" }, { sku: "1.10" }]);
@@ -169,6 +171,7 @@ for (const read of [imported, published]) {
       "Summe:,2 products,6.25",
       ",,6.25",
       "Total,,99",
+      "Total,,",
       "Total (2 items),,6.25",
     ])
       await t.rejects(read(`${CLEAN}${row}\n,,\n`), /line 4 is a row of totals/, row);
@@ -177,6 +180,22 @@ for (const read of [imported, published]) {
     t.equal((await read(`${CLEAN}Total Care,,1.99\n`)).length, 3);
     t.equal((await read(`${CLEAN}set,,6.25\n`)).length, 3);
   });
+
+  t.test(`${read.name}: totals above other rows are refused, and so is a note below the table`, async (t) => {
+    for (const rows of [",,6.25\nPrices include VAT,,\n", "Subtotal,,6.25\nnut,Nuts,1.20\n"])
+      await t.rejects(read(CLEAN + rows), /line 4 is a row of totals.*--all-rows/, rows);
+    await t.rejects(read(`${CLEAN},,\nPrices include VAT,,\nPage 1,,\n`), /line 5 is a note below the table/);
+    t.equal((await read(`${CLEAN}Total,,1.99\nnut,Nuts,1.20\n`)).length, 4);
+    t.equal((await read(`${CLEAN}nut,,\n`)).length, 3);
+    t.equal((await read(`${CLEAN}Total,,6.25\n`, { hasOnlyRows: true })).length, 3);
+  });
+
+  t.test(`${read.name}: a title with as many commas as the header is not taken for it`, async (t) => {
+    const titled = "Price list, January 2027\nsku,name\ntea,Green tea\n";
+    await t.rejects(read(titled), /line 1 may be a title/);
+    t.strictSame(await read("sku, v\ntea,2.50\n"), [{ sku: "tea", v: 2.5 }]);
+    t.strictSame(await read("sku, v\ntea, green\n"), [{ sku: "tea", v: "green" }]);
+  });
 }
 
 t.test("a later release is checked against the types of the one before", async (t) => {
@@ -184,6 +203,7 @@ t.test("a later release is checked against the types of the one before", async (
   t.equal(dated.schema.columns[1]?.type, "TEXT", "sites of every version know this type");
   await t.rejects(publish(fileOf(["04.01.2027"]), {}, dated), /--dates dmy/);
   await t.rejects(publish(fileOf(["1.1", "1.10"]), {}, await publish(fileOf(["1.1"]))), /but not as a code/);
+  await t.rejects(publish(fileOf(["1e5"]), {}, await publish(fileOf(["7"]))), /is not an INTEGER/);
   const texts = await publish(fileOf(["31.01.2027"]), declare("TEXT"));
   t.strictSame(await published(fileOf(["30.01.2027"]), {}, texts), [{ sku: "s0", v: "30.01.2027" }]);
   await t.rejects(
@@ -203,7 +223,7 @@ t.test("publishing refuses what a site cannot hold", async (t) => {
 t.test("the NULLs in an export of one column are not skipped in silence", async (t) => {
   using spool = new RowSpool();
   const path = `${t.testdir({ "note.csv": "note\na\n\n\nb\n" })}/note.csv`;
-  const format = { encoding: "utf-8", decimal: undefined, dates: undefined };
+  const format = { encoding: "utf-8", decimal: undefined, dates: undefined, hasOnlyRows: false };
   const { notes } = await readCsv({ path, format }, spool);
-  t.strictSame(notes, ["note.csv: skipped 2 empty rows"]);
+  t.strictSame(notes, ["note.csv: skipped 2 empty rows. To keep them as NULLs, pass --all-rows"]);
 });

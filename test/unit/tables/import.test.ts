@@ -28,6 +28,17 @@ t.test("separators within the values of a raw export are no separators", async (
   t.strictSame(await imported(`v,n\n${`${v},1\n`.repeat(5)}`), Array(5).fill({ v, n: 1 }));
 });
 
+t.test("with --all-rows, every line below the first is a row", async (t) => {
+  const read = async (file: string) => (await imported(file, { hasOnlyRows: true })).map(Object.values);
+  t.strictSame(await read("v\n\na;b\nc;d\n\n"), [[null], [null], ["a;b"], ["c;d"]]);
+  t.strictSame(await read("v;n\n;\na;1\nb;2\n;3\n"), [
+    [null, null],
+    [null, 3],
+    ["a", 1],
+    ["b", 2],
+  ]);
+});
+
 t.test("a header alone creates the table", async (t) => {
   t.strictSame(await imported("sku,name\n"), []);
 });

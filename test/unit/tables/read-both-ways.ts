@@ -24,8 +24,8 @@ export interface Options extends Partial<CsvFormat> {
 
 const wasm = await loadSqliteWasm();
 
-function formatOf({ encoding = "utf-8", decimal, dates }: Options): CsvFormat {
-  return { encoding, decimal, dates };
+function formatOf({ encoding = "utf-8", decimal, dates, hasOnlyRows = false }: Options): CsvFormat {
+  return { encoding, decimal, dates, hasOnlyRows };
 }
 
 async function withFile<T>(content: string | Buffer, use: (path: string) => Promise<T>): Promise<T> {
