@@ -13,6 +13,9 @@ const REPEATED_MIB_MAX = 4;
 const VALUE_BYTES = 8;
 /** js-yaml has the same limit, but does not follow aliases. */
 const DEPTH_MAX = 100;
+/** The parser takes about 200 bytes for a value, and each value needs one of these. So they can be counted beforehand. */
+const MARKS = /[\n\r,:?[{-]/g;
+const MARKS_MAX = 2_000_000;
 /** Each line that must be indented costs another pass over the text. This many characters take a few seconds. */
 const REPARSED_LENGTH_MAX = 256 * 1024 * 1024;
 
@@ -31,6 +34,11 @@ export interface ParsedYaml {
  * walked like JSON. Throws a `YAMLException`, which names the line.
  */
 export function parseYaml(text: string, options: YamlOptions): ParsedYaml {
+  const { value: excess } = text.matchAll(MARKS).drop(MARKS_MAX).next();
+  if (excess)
+    throw new YAMLException(
+      "it exceeds the limit of 2 million line ends, commas, colons, dashes and brackets",
+    );
   const { source, events } = parseSyntax(text);
   assertAliasesBounded(source, events);
   // The limit on aliases also bounds the keys that `<<` copies.

@@ -40,6 +40,8 @@ t.test("an unquoted value means what it means to kubectl", async (t) => {
 t.test("keys, merges and layout mean what they mean to kubectl", async (t) => {
   const specs = [
     "on: 1\n1.10: 2\n010: 3\n9:30: 4\n9007199254740993: 5",
+    "1000000: a\n100000.0: b\n1e-4: c\n2.50: d",
+    '"<<": { a: 1 }\nlist: [<<, 1.5]\n!!str 1e6: 2',
     "app: a\napp: b",
     "base: &base { a: 1, b: 1 }\nbelow: { <<: *base, a: 2 }\nabove: { a: 2, <<: *base }",
     "<<: [{ a: 1 }, { a: 2, b: 2 }]",
@@ -54,6 +56,13 @@ t.test("keys, merges and layout mean what they mean to kubectl", async (t) => {
   t.equal(expected.length, specs.length);
   t.strictSame(ours(yaml), expected);
   t.strictSame(ours(yaml.replaceAll("\n", "\r\n")), expected, "with Windows' line ends");
+});
+
+t.test("a key that kubectl would round, or spell with an exponent, is refused", async (t) => {
+  for (const key of ["1e6", "3.14159265358979", "0.00001", "99999999999999999999"]) {
+    t.notOk(Object.hasOwn(kubectl(thing(`${key}: a`))[0] as object, Number(key)), key);
+    t.throws(() => ours(thing(`${key}: a`)), /would change this key. Quote it \(6:\d+\)/, key);
+  }
 });
 
 t.test("what kubectl refuses is refused with its line", async (t) => {

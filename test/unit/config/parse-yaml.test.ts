@@ -26,6 +26,10 @@ t.test("every reader refuses aliases that stand for too much, and names the limi
       t.throws(() => read("a.yaml", yaml), { message }, `${read.name}: ${name}`);
 });
 
+t.test("a text with too many values is refused before they take memory", async (t) => {
+  t.throws(() => parseManifests("a.yaml", `a: [${"1,".repeat(8_000_000)}]`), /limit of 2 million/);
+});
+
 t.test("many rules may share their values", async (t) => {
   const all = Array.from({ length: 20 }, (_, nth) => `v${nth}: a`);
   const rules = "- { for: { site: a }, set: { <<: *all } }\n".repeat(1_000);
