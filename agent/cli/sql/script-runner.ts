@@ -32,7 +32,8 @@ interface Part {
 
 /**
  * Runs a script of any size, and stops at the first error. What commits together is sent in one request, once it has been read to its end.
- * So slow input holds up no other writer, and a request that fails leaves the outcome of only one commit in doubt.
+ * So slow input holds up no other writer, and a request that fails leaves the outcome of only one commit in doubt. The exception is a
+ * transaction that begins with SAVEPOINT. It is sent as it is read, and has the time limits of a driver's.
  */
 export class ScriptRunner {
   readonly #shell: SqlShell;
@@ -163,8 +164,10 @@ export class ScriptRunner {
     const { error, results } = outcome;
     if (error === null) {
       printResults(this.#shell, shown(statements, outcome));
-      this.#hasWritten ||=
-        statements.some(writes) && parseControl(part.statements.at(-1)?.sql ?? "")?.kind !== "rollback";
+      // With foreign keys off, other transactions of the part may have preceded the one that was rolled back.
+      const isUndone =
+        !this.#areKeysOff && parseControl(part.statements.at(-1)?.sql ?? "")?.kind === "rollback";
+      this.#hasWritten ||= statements.some(writes) && !isUndone;
       return;
     }
     if (isInDoubt(error)) throw inDoubt(part.firstLine, part.lastLine, error);
