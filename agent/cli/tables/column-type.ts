@@ -1,4 +1,4 @@
-import { CURRENCY, DATES, isWrittenIn, NUMBERS } from "./notations.ts";
+import { DATES, isWrittenIn, NUMBERS } from "./notations.ts";
 import type { Cell, Source, ValueType } from "./source.ts";
 
 /** Text that a number would not keep, as in a barcode or a phone number: a leading zero or plus, more digits than a REAL has, or 12E3. */
@@ -33,15 +33,35 @@ export function hasNumericAffinity(declared: string): boolean {
   return /INT/i.test(declared) || !/^$|^ANY$|CHAR|CLOB|TEXT|BLOB/i.test(declared);
 }
 
+export interface TypeGuess {
+  /** The type that most values have, so that a slip such as `2.5O` is refused and does not make the column text. */
+  readonly type: ValueType;
+  /** The type for a column of the primary key, whose values must stay as they are unless all are integers or dates. */
+  readonly keyType: ValueType;
+}
+
+/** Returns a guess for each of the source's columns. */
+export function guessTypes({ columns, rows, conventions }: Source): readonly TypeGuess[] {
+  const counts = columns.map(() => new ColumnCounts());
+  for (const [, cells] of rows) cells.forEach((cell, nth) => void counts[nth]?.add(cell));
+  // Whether 1,200 is whole depends on the decimal mark, which other columns may show.
+  const possible = NUMBERS.choices.filter((mark) => counts.every((column) => column.allows(mark)));
+  const shown = possible.length > 0 ? possible : NUMBERS.choices;
+  return counts.map((column) => column.guess(conventions.decimal ? [conventions.decimal] : shown));
+}
+
 /** Counts the kinds of values in one column. */
-export class TypeGuess {
+class ColumnCounts {
   #values = 0;
   #integers = 0;
   #numbers = 0;
   #dates = 0;
   #hasCode = false;
-  #hasFraction = false;
   #hasBareExponent = false;
+  /** The decimal marks with which some number has a fraction or an exponent. */
+  readonly #fractionMarks = new Set<string>();
+  /** The decimal marks with which some number has no reading. */
+  readonly #wrongMarks = new Set<string>();
 
   add(text: Cell): void {
     if (!text) return;
@@ -51,37 +71,43 @@ export class TypeGuess {
       this.#integers++;
       this.#numbers++;
     } else if (DATES.plain.test(text)) this.#dates++;
-    else if (BARE_EXPONENT.test(text)) {
+    else if (NUMBERS.plain.test(text)) {
+      this.#numbers++;
+      this.#fractionMarks.add("point");
+      this.#wrongMarks.add("comma");
+    } else if (BARE_EXPONENT.test(text)) {
       this.#numbers++;
       this.#hasBareExponent = true;
-    } else if (NUMBERS.plain.test(text)) {
-      this.#numbers++;
-      this.#hasFraction = true;
     } else if (CODE.test(text) || LONG_CODE.test(text)) this.#hasCode = true;
-    else if (isWrittenIn(NUMBERS, text)) {
-      if (!GROUPED_CODE.test(text)) this.#numbers++;
-      this.#hasFraction ||= /[.,e]/i.test(text.replace(CURRENCY, ""));
-    } else if (isWrittenIn(DATES, text)) this.#dates++;
+    else if (isWrittenIn(NUMBERS, text)) this.#addNumber(text);
+    else if (isWrittenIn(DATES, text)) this.#dates++;
   }
 
-  /** The type that most values have, so that a slip such as `2.5O` is refused and does not make the column text. */
-  get type(): ValueType {
-    if (this.#hasCode || (this.#hasBareExponent && !this.#hasFraction)) return "TEXT";
-    if (this.#dates > this.#values / 2) return "DATE";
-    if (this.#numbers > this.#values / 2) return this.#hasFraction ? "REAL" : "INTEGER";
-    return "TEXT";
+  #addNumber(text: string): void {
+    if (!GROUPED_CODE.test(text)) this.#numbers++;
+    for (const mark of NUMBERS.choices) {
+      const number = NUMBERS.read(text, mark);
+      if (number === undefined) this.#wrongMarks.add(mark);
+      else if (/[.e]/i.test(number)) this.#fractionMarks.add(mark);
+    }
   }
 
-  /** The type for a column of the primary key, whose values must stay as they are unless all are integers or dates. */
-  get keyType(): ValueType {
+  allows(mark: string): boolean {
+    return !this.#isNumeric || !this.#wrongMarks.has(mark);
+  }
+
+  /** `marks` are the decimal marks that the source may have. */
+  guess(marks: readonly string[]): TypeGuess {
+    const hasFraction = marks.some((mark) => this.#fractionMarks.has(mark));
+    let type: ValueType = "TEXT";
+    if (this.#isNumeric) type = hasFraction ? "REAL" : "INTEGER";
+    else if (!this.#hasCode && this.#dates > this.#values / 2) type = "DATE";
     const isExact = this.#integers === this.#values || this.#dates === this.#values;
-    return isExact ? this.type : "TEXT";
+    return { type, keyType: isExact ? type : "TEXT" };
   }
-}
 
-/** Returns a guess for each of the source's columns. */
-export function guessTypes({ columns, rows }: Source): readonly TypeGuess[] {
-  const guesses = columns.map(() => new TypeGuess());
-  for (const [, cells] of rows) cells.forEach((cell, nth) => void guesses[nth]?.add(cell));
-  return guesses;
+  get #isNumeric(): boolean {
+    const hasCodes = this.#hasCode || (this.#hasBareExponent && this.#fractionMarks.size === 0);
+    return !hasCodes && this.#numbers > this.#values / 2;
+  }
 }

@@ -198,6 +198,15 @@ for (const read of [imported, published]) {
   });
 }
 
+t.test("marks between thousands do not make a column REAL", async (t) => {
+  const typesOf = async (file: string, options?: Options): Promise<string> =>
+    (await publish(file, options)).schema.columns.map(({ type }) => type).join();
+  t.equal(await typesOf('sku,price,stock\na,2.50,"1,200"\n'), "TEXT,REAL,INTEGER");
+  t.equal(await typesOf("sku;price;stock\na;2,50;1.200\n"), "TEXT,REAL,INTEGER");
+  t.equal(await typesOf("sku;price;kg\na;2,50;1,200\n"), "TEXT,REAL,REAL");
+  t.equal(await typesOf("sku;stock\na;1.200\n", { decimal: "comma" }), "TEXT,INTEGER");
+});
+
 t.test("a later release is checked against the types of the one before", async (t) => {
   const dated = await publish(fileOf(["2027-01-04"]), declare("DATE"));
   t.equal(dated.schema.columns[1]?.type, "TEXT", "sites of every version know this type");
