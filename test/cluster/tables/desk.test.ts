@@ -84,6 +84,44 @@ t.test("tables at the desk", async (t) => {
     t.strictSame(await select("SELECT count(*) FROM product"), [[1]]);
   });
 
+  await t.test("with 1 GiB of memory, ten times a limit is refused by that limit", async (t) => {
+    const MIB = 2 ** 20;
+    const small = new Desk(office.directory, {
+      ...office.options,
+      enter: ["prlimit", `--data=${1024 * MIB}`],
+    });
+    const levels = Array.from(
+      { length: 12 },
+      (_, nth) => `a${nth + 1}: &a${nth + 1} [${Array(10).fill(`*a${nth}`)}]`,
+    );
+    await office.write({
+      "big/aliases.yaml": ["a0: &a0 x", ...levels].join("\n"),
+      "big/values.yaml": `a: [${"1,".repeat(7 * MIB)}]`,
+      "big/map.yaml": "{ apiVersion: v1, kind: ConfigMap, metadata: { name: a } }",
+      "big/record.csv": `sku,name\na,"${"x".repeat(20 * MIB)}"\n`,
+      "big/columns.csv": Array.from({ length: 20_000 }, (_, nth) => `c${nth}`).join(),
+      "big/row.csv": `sku,name\na,${"x".repeat(640 * 1024)}\n`,
+    });
+    const rows = Buffer.alloc(MIB, `tea,${"x".repeat(123)}\n`);
+    await writeFile(office.path("big/list.csv"), ["sku,name\n", ...Array(320).fill(rows)]);
+    await writeFile(office.path("big/file.yaml"), Array(160).fill(rows));
+    for (const [line, stderr] of Object.entries({
+      "app deploy big/aliases.yaml": /limit of 4 MiB/,
+      "app deploy big/map.yaml --site-values big/aliases.yaml": /limit of 4 MiB/,
+      "fleet publish big/aliases.yaml": /limit of 4 MiB/,
+      "app deploy big/values.yaml": /limit of 2 million/,
+      "app deploy big/file.yaml": /16 MiB/,
+      "fleet publish big/file.yaml": /16 MiB/,
+      "table publish big big/list.csv": /exceed 32 MiB/,
+      "table publish big big/row.csv": /exceeds 64 KiB/,
+      "table publish big big/record.csv": /more than 2 MiB/,
+      [`import big/record.csv big --api ${box.url}`]: /more than 2 MiB/,
+      [`import big/columns.csv big --api ${box.url}`]: /more than 2000 columns/,
+    }))
+      t.match(await small.try(line), { code: line.startsWith("import") ? 1 : 2, stderr }, line);
+    await rm(office.path("big"), { recursive: true });
+  });
+
   await t.test("mangled numbers are refused, unless a schema says what they are", async (t) => {
     await office.write({
       "short-ean.csv": "sku,ean\ntea,4.00638E+12\n",
