@@ -36,7 +36,7 @@ The agent serves the API in three places:
 - On the address in the setting \`https\`, which is off by default, clients on the network need an access token.
 
 Create a token with \`trivet token create\`. Send it as \`Authorization: Bearer TOKEN\`, or as the password of basic authentication with any
-user name. Each route needs a *role*, and each role includes the ones above it in this table:
+user name. A token that you send decides the role, also where you need none. Each route needs a *role*, and each role includes the ones above it in this table:
 
 ${markdownTable(
   ["Role", "Description"],

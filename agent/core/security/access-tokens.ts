@@ -363,6 +363,14 @@ export function includesRole(has: Role, needed: Role): boolean {
 const BEARER = /^Bearer +([\w.~+/-]+=*) *$/i;
 const BASIC = /^Basic +([A-Za-z0-9+/]+=*) *$/i;
 
+/** libSQL's drivers send an empty token if they have none. `Og==` is a login with an empty name and password. */
+const BLANK = /^(?:Bearer|Basic(?: +Og==)?)? *$/i;
+
+/** True if an Authorization header has anything in it, even something that `parseAuthorization` cannot read. */
+export function hasCredentials(authorization = ""): boolean {
+  return !BLANK.test(authorization);
+}
+
 /**
  * Extracts the token from an Authorization header, or returns null. The token is either a Bearer token (RFC 6750 2.1) or the password of
  * Basic authentication (RFC 7617 2) with any user name. Browsers and rqlite's clients use Basic authentication.

@@ -61,6 +61,8 @@ export async function runAtSites(
   const args = isPassThrough ? parseArguments(command, rest, path) : remote;
   if (args.has("help")) throw new UsageError("--help needs no --site");
   if (args.has("api")) throw new UsageError("Pass either --site or --api");
+  if (args.has("api-token-file"))
+    throw new UsageError("--api-token-file does not go with --site, where your grant decides the role");
   const [, label, value = ""] = /^([^=,]+)=(.*)$/.exec(remote.text("site") ?? "") ?? [];
   const listed = label === undefined ? [...new Set(parseSitesFlag(remote, "site", knownFleet()))] : null;
   if (listed?.length === 0) throw new UsageError("--site needs a site");

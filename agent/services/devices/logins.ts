@@ -78,7 +78,9 @@ export class Logins {
 
   /** Rejects with an `MqttError` if access is denied, and with `busy` if this node cannot load the tokens in time. */
   async check(login: Login): Promise<Grant> {
-    const { password, isTrusted } = login;
+    const { user, password, isTrusted } = login;
+    const isMisplaced = !password?.length && parseTokenName(user ?? "") !== undefined;
+    demand(!isMisplaced, "badPassword", "Send the token as the password, not as the user name.");
     if (!password?.length && isTrusted) return TRUSTED;
     const token = password?.length ? await this.#find(login, password) : null;
     demand(

@@ -16,6 +16,7 @@ import * as locks from "./concurrency.ts";
 import { type MaintenanceOptions, maintenanceMethods } from "./maintenance.ts";
 import {
   AUTH_STATUS_RESPONSE,
+  AUTHENTICATE_REQUEST,
   type EtcdMember,
   HEADER_ONLY,
   HEALTH_RESPONSE,
@@ -27,6 +28,7 @@ import {
   toEtcdId,
 } from "./messages.ts";
 import { rangeReader } from "./range.ts";
+import { refuseToken, refusingTokens } from "./refuse-tokens.ts";
 import { watchMethod } from "./watch.ts";
 
 const HEALTH_TIMEOUT_MS = 2_000;
@@ -94,9 +96,11 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     "etcdserverpb.Cluster/MemberList": (_, call) =>
       respond(MEMBER_LIST_RESPONSE, { members: describeMembers(status(), call.origin) }, call),
     "etcdserverpb.Auth/AuthStatus": (_, call) => respond(AUTH_STATUS_RESPONSE, { enabled: false }, call),
-    // Keep this exact text: a client that is configured with a password recognizes it, and continues without a token.
-    "etcdserverpb.Auth/Authenticate": () =>
-      Promise.reject(new TrivetError("bad-parameter", "etcdserver: authentication is not enabled")),
+    "etcdserverpb.Auth/Authenticate": async (request) => {
+      refuseToken(AUTHENTICATE_REQUEST.decode(request, REQUEST_FIELDS_MAX).password);
+      // Keep this exact text: a client that is configured with a password recognizes it, and continues without a token.
+      throw new TrivetError("bad-parameter", "etcdserver: authentication is not enabled");
+    },
     "v3lockpb.Lock/Unlock": async (...args) => locks.unlock(api, ...args),
     "v3electionpb.Election/Proclaim": async (...args) => locks.proclaim(api, ...args),
     "v3electionpb.Election/Leader": async (...args) => locks.leader(api, ...args),
@@ -113,7 +117,7 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
       await send(withHeader(revision, response));
     }
   };
-  return new Map<string, GrpcMethod>([
+  const methods = new Map<string, GrpcMethod>([
     ...Object.entries(unary).map(([path, method]) => [`/${path}`, { unary: method }] as const),
     ...maintenanceMethods({ ...options, withHeader, respond }),
     ["/etcdserverpb.Watch/Watch", { stream: watchMethod({ kv, header, progressMs, clock }) }],
@@ -123,6 +127,7 @@ export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMe
     ["/v3electionpb.Election/Campaign", { stream: async (...args) => locks.acquire(api, ...args) }],
     ["/v3electionpb.Election/Observe", { stream: async (...args) => locks.observe(api, ...args) }],
   ]);
+  return new Map(methods.entries().map(([path, method]) => [path, refusingTokens(method)]));
 }
 
 /** Tries a read at `level`. Resolves with null if it succeeds, and otherwise with the error message. */

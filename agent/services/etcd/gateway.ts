@@ -32,7 +32,7 @@ const ROUTES: Readonly<Record<string, Route>> = {
   "/watch": ["Watch", rpc.WATCH_REQUEST, rpc.WATCH_RESPONSE],
   "/cluster/member/list": ["MemberList", EMPTY, rpc.MEMBER_LIST_RESPONSE],
   "/maintenance/status": ["Status", EMPTY, rpc.STATUS_RESPONSE],
-  "/auth/authenticate": ["Authenticate", EMPTY, EMPTY],
+  "/auth/authenticate": ["Authenticate", rpc.AUTHENTICATE_REQUEST, EMPTY],
   "/lock/lock": ["Lock", lock.CAMPAIGN_REQUEST, lock.LOCK_RESPONSE],
   "/lock/unlock": ["Unlock", lock.UNLOCK_REQUEST, EMPTY],
   "/election/campaign": ["Campaign", lock.CAMPAIGN_REQUEST, lock.CAMPAIGN_RESPONSE],
@@ -84,7 +84,8 @@ export function createGateway(
     if (isFromWebPage(request, origin)) return refuse(403);
     const over = new AbortController();
     response.setHeader("content-type", "application/json").once("close", () => over.abort());
-    const call = { signal: over.signal, timeoutMs: TIMEOUT_MS, metadata: {}, origin, pace, untilDrained };
+    const metadata = { authorization: request.headers.authorization ?? "" };
+    const call = { signal: over.signal, timeoutMs: TIMEOUT_MS, metadata, origin, pace, untilDrained };
     const client = { evict: () => socket.destroy() };
     const hold = <T>(bytes: number, wait: Promise<T>): Promise<T> => {
       backlog.hold(client, bytes);

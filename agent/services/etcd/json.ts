@@ -75,6 +75,7 @@ function parseField(key: string, { kind: { empty, message } }: Field<unknown>, j
   if (empty instanceof Uint8Array && json === text && text.length % 4 === 0 && /^[\w+/-]*={0,2}$/.test(text))
     return Buffer.from(text, "base64");
   if (empty === false && typeof json === "boolean") return json;
+  if (empty === "" && typeof json === "string") return json;
   throw new Error(`${key} has an invalid value`);
 }
 

@@ -85,6 +85,7 @@ export const STATUS_RESPONSE = message({
   isLearner: bool(10),
 });
 
+export const AUTHENTICATE_REQUEST = message({ password: text(2) });
 export const AUTH_STATUS_RESPONSE = message({ enabled: bool(2) });
 
 /** grpc.health.v1: 1 is SERVING, 2 is NOT_SERVING. */

@@ -2,6 +2,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { connect } from "node:net";
 import { t } from "tap";
+import { newAccessToken } from "../../../agent/core/security/access-tokens.ts";
 import { repeat } from "../../harness/etcd/etcd-client.ts";
 import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "../../harness/etcd/etcd-cluster.ts";
 import { base64, GatewayCall, type Json } from "../../harness/etcd/gateway-client.ts";
@@ -130,6 +131,19 @@ t.test("the JSON gateway", async (t) => {
     t.equal((await fetch(`http://127.0.0.1:${port}/v3/cluster/member/list`)).status, 405);
     for (const host of [`localhost:${port}`, `[::1]:${port}`, "[::1]", "127.0.0.1"])
       t.match(await post("kv/range", { key }, { host }), { status: 200, kvs: undefined }, host);
+  });
+
+  await t.test("an access token is refused, since its role would not apply", async (t) => {
+    const token = newAccessToken("reports");
+    const key = base64("token");
+    const refusal = { error: /accepts no access tokens/ };
+    for (const authorization of [token, `Bearer ${token}`])
+      t.match(await post("kv/put", { key }, { authorization }), refusal);
+    t.match(await post("auth/authenticate", { name: "any", password: token }), refusal);
+    t.match(await post("kv/range", { key }, { authorization: "of-another-etcd" }), {
+      status: 200,
+      kvs: undefined,
+    });
   });
 
   await t.test("invalid and oversized requests are rejected", (t) =>

@@ -113,10 +113,10 @@ for (const engine of ENGINES)
     t.not(await keyOf(intruder), await keyOf(shop.box), "the thief's box lacks the new cluster key");
     const statusWith = async (token: string) =>
       (await fetch(`${shop.box.url}/cluster/key`, { headers: { authorization: `Bearer ${token}` } })).json();
-    t.match(await statusWith(backdoor), { code: "not-operator" }, "the thief's token is revoked");
+    t.match(await statusWith(backdoor), { code: "wrong-token" }, "the thief's token is revoked");
     t.match(
       await statusWith(manager),
-      { code: "not-operator" },
+      { code: "wrong-token" },
       "so is every admin's, since it may be on the card",
     );
     t.match(await statusWith(till), { code: "role-too-low" }, "other earlier tokens are not");

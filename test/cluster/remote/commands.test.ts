@@ -73,6 +73,7 @@ t.test("an operator works at remote sites", async (t) => {
         /No box named till-9 is reachable. These are: till-1, till-2, till-3/,
       ],
       ["--site 0421 node leave", 2, /Add --node/],
+      ["--site 0421 status --api-token-file fleet.json", 2, /your grant decides the role/],
       ["--site 0421 version", 2, /does not use a site's API/],
       ["--site 0421,0007 node remove till-1", 2, /one site at a time/],
       ["--site 0421,0007 sql DELETE", 2, /one statement that only reads/],
@@ -118,7 +119,7 @@ t.test("an operator works at remote sites", async (t) => {
     );
     t.equal(
       (await fetch(`${boxes[0].url}/cluster/access`, { headers })).status,
-      403,
+      401,
       "the token works nowhere else",
     );
     const browser = await chromium.launch({ executablePath: pathOf("chromium") });

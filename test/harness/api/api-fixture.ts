@@ -4,7 +4,11 @@ import type { Test } from "tap";
 import type { ReadingPace } from "../../../agent/core/api/http/unsent-responses.ts";
 import type { Observer } from "../../../agent/core/api/observer.ts";
 import type { ApiLimits } from "../../../agent/core/api/routes/route-context.ts";
-import { type ApiTimeouts, startApiServer } from "../../../agent/core/api/start-api-server.ts";
+import {
+  type ApiServer,
+  type ApiTimeouts,
+  startApiServer,
+} from "../../../agent/core/api/start-api-server.ts";
 import type { ObjectsService } from "../../../agent/core/datastore/objects-service.ts";
 import type { SqlService } from "../../../agent/core/datastore/sql-service.ts";
 import type { AccessTokens, Role } from "../../../agent/core/security/access-tokens.ts";
@@ -28,7 +32,7 @@ export const LIMITS: ApiLimits = {
   requestTimeoutMsMax: 60_000,
 };
 
-export interface Started {
+export interface Started extends Pick<ApiServer, "acceptTunnel"> {
   readonly url: string;
   readonly port: number;
   readonly networkUrl: string | null;
@@ -92,8 +96,16 @@ export async function start(
     ...(options.timeouts ? { timeouts: options.timeouts } : {}),
     ...(options.pace ? { pace: options.pace } : {}),
   });
-  const { url, networkUrl } = server;
-  return { url, port: Number(new URL(url).port), networkUrl, log, sql, close: () => scope.close() };
+  const { url, networkUrl, acceptTunnel } = server;
+  return {
+    url,
+    port: Number(new URL(url).port),
+    networkUrl,
+    acceptTunnel,
+    log,
+    sql,
+    close: () => scope.close(),
+  };
 }
 
 export async function post(

@@ -1,10 +1,14 @@
-import { IncomingMessage, ServerResponse } from "node:http";
-import { Socket } from "node:net";
+import { once } from "node:events";
+import { IncomingMessage, type RequestOptions, request, ServerResponse } from "node:http";
+import { type AddressInfo, connect, createServer, Socket } from "node:net";
+import { join } from "node:path";
+import { text } from "node:stream/consumers";
 import { t } from "tap";
+import { createTemporaryDirectory } from "../../../agent/cli/whole-database.ts";
 import { parseRequestTarget } from "../../../agent/core/api/http/api-request.ts";
 import { QueryString } from "../../../agent/core/api/http/query-string.ts";
 import { Router } from "../../../agent/core/api/http/router.ts";
-import { AccessTokens, ROLES } from "../../../agent/core/security/access-tokens.ts";
+import { AccessTokens, newAccessToken, ROLES } from "../../../agent/core/security/access-tokens.ts";
 import { Services } from "../../../agent/core/status/service.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
@@ -112,6 +116,65 @@ t.test("a route is open only to clients with the required role", async (t) => {
   t.equal(statusOf(refused), 401, "an unauthorized client is not asked to upload its file");
 
   t.match(await ask("GET /nothing", "anyone"), { status: 401 });
+});
+
+t.test("a token that is sent decides the role, also where none is needed", async (t) => {
+  const { objects } = (await ServiceTrio.start(t)).get(0);
+  const logger = { log: () => undefined };
+  const access = new AccessTokens({ objects, clusterId: () => "one", scope: scopeFor(t, clock), logger });
+  const reader = await access.create({ name: "reader", role: "reader" });
+  const writer = await access.create({ name: "writer", role: "writer" });
+  const admin = await access.create({ name: "admin", role: "admin" });
+  await until("the tokens are known", DEADLINE_MS, async () => access.known.length === 3 || null);
+  await using temporary = await createTemporaryDirectory();
+  const socketPath = join(temporary.directory, "api.sock");
+  const api = await start(t, { access, socketPath });
+  const tunnelOf = async (role: "reader" | "admin"): Promise<RequestOptions> => {
+    const server = createServer((socket) => api.acceptTunnel(socket, { who: "grant:ana", role }));
+    t.teardown(() => server.close());
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    return { createConnection: () => connect((server.address() as AddressInfo).port, "127.0.0.1") };
+  };
+  const send = async (way: RequestOptions, path: string, body: object, authorization?: string) => {
+    const headers = { connection: "close", ...(authorization !== undefined && { authorization }) };
+    const sent = request({ ...way, method: "POST", path, headers }).end(JSON.stringify(body));
+    const [response] = await once(sent, "response");
+    return { status: response.statusCode, text: await text(response) };
+  };
+  const drop = "DROP TABLE IF EXISTS sale";
+  const basic = (login: string): string => `Basic ${btoa(login)}`;
+  const cases: readonly (readonly [string, string | undefined, number])[] = [
+    ["no header", undefined, 200],
+    ["an empty token, as libSQL's drivers send it", "Bearer ", 200],
+    ["an empty login", basic(":"), 200],
+    ["a writer's token", `Bearer ${writer}`, 200],
+    ["a reader's token", `Bearer ${reader}`, 403],
+    ["a reader's token as the password", basic(`any:${reader}`), 403],
+    ["a wrong token", `Bearer ${newAccessToken("writer")}`, 401],
+    ["a token in quotes", `Bearer "${reader}"`, 401],
+    ["a token without a scheme", reader, 401],
+    ["a token as the user name", basic(`${reader}:`), 401],
+  ];
+  const ways = {
+    port: { host: "127.0.0.1", port: api.port },
+    socket: { socketPath },
+    tunnel: await tunnelOf("admin"),
+  };
+  for (const [name, way] of Object.entries(ways)) {
+    for (const [what, header, status] of cases)
+      t.equal((await send(way, "/db/execute", [drop], header)).status, status, `${name}: ${what}`);
+    const pipeline = { requests: [{ type: "execute", stmt: { sql: drop } }] };
+    const { text } = await send(way, "/v2/pipeline", pipeline, `Bearer ${reader}`);
+    t.match(text, /SQLITE_AUTH/, `${name}: a reader's driver`);
+    const { status } = await send(way, "/cluster/access?name=more", {}, `Bearer ${writer}`);
+    t.equal(status, 403, `${name}: a writer makes no token`);
+  }
+  const raised = await send(await tunnelOf("reader"), "/db/execute", [drop], `Bearer ${admin}`);
+  t.equal(raised.status, 403, "a token does not raise a tunnel's role");
+  const probe = await fetch(`${api.url}/livez`, { headers: { authorization: "Bearer wrong" } });
+  t.equal(probe.status, 200, "a health check needs no role");
+  const proof = await send(ways.port, "/db/execute", [drop], "Bearer operator.1.00");
+  t.equal(proof.status, 200, "the proof that a command adds for another agent is no access token");
 });
 
 t.test("Router denies a method that has no role", async (t) => {

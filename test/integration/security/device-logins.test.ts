@@ -57,6 +57,20 @@ t.test("a device's login waits for the tokens", async (t) => {
     t.equal(await logIn(await access.create({ name: "scale", role: "writer" })), "scale");
   });
 
+  await t.test("a token that is sent decides the role, also where none is needed", async (t) => {
+    const { access } = start(t);
+    access.define([]);
+    const reader = await access.create({ name: "display", role: "reader" });
+    const logins = new Logins(access, clock);
+    const origin = { address: "127.0.0.1", isTrusted: true, signal: scopeFor(t, clock).signal };
+    const check = (user: string, password: string | null) =>
+      logins.check({ ...origin, user, password: password === null ? null : Buffer.from(password) });
+    t.match(await check("any", null), { mayPublish: true });
+    t.match(await check("any", reader), { mayPublish: false });
+    await t.rejects(check("any", "wrong"), /Log in with a token/);
+    await t.rejects(check(reader, null), /as the password/);
+  });
+
   await t.test("but an unknown token is refused, and a known one needs no leader", async (t) => {
     const { access, logIn } = start(t);
     access.define([]);

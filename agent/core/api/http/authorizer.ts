@@ -7,12 +7,13 @@ import { withoutBrackets } from "../../../platform/text/text.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import {
   type AccessTokens,
+  hasCredentials,
   includesRole,
   parseAuthorization,
   type RecordedAccess,
   type Role,
 } from "../../security/access-tokens.ts";
-import { isOperatorToken } from "../../security/keys/operator-token.ts";
+import { claimsOperator, isOperatorToken } from "../../security/keys/operator-token.ts";
 import type { ApiRequest, Caller, ListenerKind } from "./api-request.ts";
 import { tunnelCaller } from "./extra-listeners.ts";
 
@@ -97,32 +98,44 @@ export class Authorizer {
   }
 
   #authorize(request: ApiRequest, needed: Role): Caller {
-    const { incoming, outgoing, listener } = request;
-    // In a tunnel, only the operator's grant counts. A token must not raise the role above the box's `remote-access`.
-    const operator = listener === "tunnel" ? tunnelCaller(incoming.socket) : undefined;
-    if (operator !== undefined) {
-      if (!includesRole(operator.role, needed))
-        throw this.#refuse(request, operator, roleTooLow(operator.role, needed, "tunnel"));
-      return operator;
+    const { incoming, listener } = request;
+    const { authorization } = incoming.headers;
+    // A token must not raise the role in a tunnel above the grant, or above the box's `remote-access`.
+    const person = listener === "tunnel" ? tunnelCaller(incoming.socket) : undefined;
+    if (person !== undefined && !includesRole(person.role, needed))
+      throw this.#refuse(request, person, roleTooLow(person.role, needed, "tunnel"));
+    const token = parseAuthorization(authorization);
+    // Commands add this proof unasked, also for an agent to which it means nothing. So it can only raise the role.
+    const isProof = listener === "loopback" && token !== null && claimsOperator(token);
+    if (needed !== "anyone" && hasCredentials(authorization) && !isProof) {
+      const holder = this.#authorizeToken(request, token ?? "", needed);
+      if (person === undefined) return holder;
+      return includesRole(holder.role, person.role) ? person : { ...person, role: holder.role };
     }
+    if (person !== undefined) return person;
     const open = this.#defaultRoles[listener];
     if (includesRole(open, needed))
       return { who: listener === "socket" ? "operator" : "anonymous", role: open };
-    const token = parseAuthorization(incoming.headers.authorization);
-    if (token !== null && listener === "loopback" && this.#isOperator(token, incoming))
-      return { who: "operator", role: "admin" };
-    const record = token === null ? null : this.#find(token);
-    if (token !== null && record !== null) {
-      const { name, role, maker } = record;
-      const caller = { who: `token:${name}`, role, grant: maker?.grant };
-      if (!includesRole(role, needed)) throw this.#refuse(request, caller, roleTooLow(role, needed, "token"));
-      this.#admitted.set(outgoing, { token, needed });
-      outgoing.on("close", () => this.#admitted.delete(outgoing));
-      return caller;
-    }
-    if (token !== null) this.#countFailure(incoming.socket.remoteAddress ?? "");
+    if (isProof && this.#isOperator(token, incoming)) return { who: "operator", role: "admin" };
+    if (isProof) this.#countFailure(request);
     if (open !== "anyone") throw this.#refuse(request, { who: "anonymous", role: open }, notOperator());
-    throw token === null ? noToken() : wrongToken();
+    throw isProof ? wrongToken() : noToken();
+  }
+
+  /** A token that is sent decides the role, even where a request without one would be allowed more. */
+  #authorizeToken(request: ApiRequest, token: string, needed: Role): Caller {
+    const { outgoing } = request;
+    const record = this.#find(token);
+    if (record === null) {
+      this.#countFailure(request);
+      throw wrongToken();
+    }
+    const { name, role, maker } = record;
+    const caller = { who: `token:${name}`, role, grant: maker?.grant };
+    if (!includesRole(role, needed)) throw this.#refuse(request, caller, roleTooLow(role, needed, "token"));
+    this.#admitted.set(outgoing, { token, needed });
+    outgoing.on("close", () => this.#admitted.delete(outgoing));
+    return caller;
   }
 
   /** Writes an audit line both before and after the request runs, because the agent may exit before the request ends. */
@@ -168,8 +181,9 @@ export class Authorizer {
     }
   }
 
-  #countFailure(address: string): void {
+  #countFailure(request: ApiRequest): void {
     const { clock, logger } = this.#options;
+    const address = sourceOf(request);
     logger.log("audit", REJECTED_LOGIN, { service: "api", from: address });
     if (this.#failures.allows(address)) return;
     if (clock.nowMs() - this.#warnedMs >= WARN_MS) {
@@ -183,7 +197,12 @@ export class Authorizer {
   }
 }
 
-function auditFields({ incoming, listener, target }: ApiRequest, { who }: Caller): LogFields {
+function sourceOf({ incoming, listener }: ApiRequest): string {
+  return listener === "socket" || listener === "tunnel" ? listener : (incoming.socket.remoteAddress ?? "");
+}
+
+function auditFields(request: ApiRequest, { who }: Caller): LogFields {
+  const { incoming, target } = request;
   const shown = target.query
     .split("&")
     .filter((pair) => AUDITED_PARAMETERS.includes(pair.split("=")[0] ?? ""));
@@ -191,7 +210,7 @@ function auditFields({ incoming, listener, target }: ApiRequest, { who }: Caller
     who,
     ...claimedUser(incoming.headers),
     what: `${incoming.method} ${target.path}${shown.length > 0 ? `?${shown.join("&")}` : ""}`,
-    from: listener === "socket" || listener === "tunnel" ? listener : incoming.socket.remoteAddress,
+    from: sourceOf(request),
   };
 }
 

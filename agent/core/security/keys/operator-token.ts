@@ -22,6 +22,11 @@ export function operatorToken(identity: KeyObject, request: OperatorRequest, wal
   return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(request, wallMs)).toString("hex")}`;
 }
 
+/** True if the text has the form of an `operatorToken`. It may still be invalid. */
+export function claimsOperator(token: string): boolean {
+  return token.startsWith(`${PREFIX}.`);
+}
+
 /** Verifies a token. The agent began listening `upMs` ago. An older token is rejected, because it must have gone to another program. */
 export function isOperatorToken(
   token: string,
