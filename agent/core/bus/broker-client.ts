@@ -19,7 +19,7 @@ export interface BrokerGuards {
   readonly clock: Clock;
   /** The client skips a larger message, and calls `onTooLarge`. */
   readonly packetBytesMax: number;
-  readonly onTooLarge?: () => void;
+  readonly onTooLarge?: (topic: string) => void;
   /** The connection ends if more subscriptions and QoS 1 messages than this are unacknowledged. */
   readonly unackedMax: number;
   /** The client reads no faster than this. By default, there is no limit. */
@@ -85,9 +85,9 @@ export class BrokerClient extends MqttClient {
     for await (const chunk of socket) {
       for (const packet of reader.read(chunk)) {
         if (this.stream.destroyed) return;
-        if (packet === "too large") onTooLarge?.();
         // Unlike `push`, `emit` is always synchronous, so the exceptions of the package and of listeners surface here.
-        if (typeof packet !== "string") this.stream.emit("data", packet);
+        if (Buffer.isBuffer(packet)) this.stream.emit("data", packet);
+        else if (packet.reason === "too large") onTooLarge?.(packet.topic);
         // The first pause follows CONNACK, so that `connect` is emitted before any message or failure.
         if (count++ % PACKETS_AT_ONCE !== 0) continue;
         const waitMs = resumeMs - clock.nowMs();

@@ -54,6 +54,16 @@ function isTooSmall(bytes: Buffer, bytesLeft: number): boolean {
   return bytes.length < Math.min(bytesLeft, 16 * 1024);
 }
 
+/** This much of an oversized message is kept, to learn its topic. */
+const OVERSIZED_BYTES_KEPT = 1_024;
+
+/** A message that `PacketReader` has skipped. */
+export interface Skipped {
+  readonly reason: "too large" | "QoS 2";
+  /** It is cut off after about 1,000 bytes. */
+  readonly topic: string;
+}
+
 /**
  * Splits a broker's output into whole packets. It accepts only what a client can expect that uses QoS 0 and 1, and never unsubscribes.
  *
@@ -66,9 +76,10 @@ export class PacketReader {
   #isFirst = true;
   /** The start of a fixed header that was split across chunks. */
   #head = EMPTY;
-  /** The buffer for a packet that spans chunks. Null if that packet is skipped. */
-  #partial: Buffer | null = null;
-  /** The bytes remaining in that packet. */
+  /** The buffer for a packet that spans chunks. If that packet is oversized, it has room only for the start. */
+  #partial = EMPTY;
+  /** The size of that packet, and the bytes remaining in it. */
+  #packetBytes = 0;
   #bytesLeft = 0;
 
   constructor(remainingLengthMax: number) {
@@ -76,19 +87,19 @@ export class PacketReader {
   }
 
   /**
-   * Yields each packet that `chunk` completes, or the reason why it is skipped. A packet may share memory with `chunk`. Throws
+   * Yields each packet that `chunk` completes, or a note that it is skipped. A packet may share memory with `chunk`. Throws
    * `broker-unreachable` at an invalid packet.
    */
-  *read(chunk: Buffer): Generator<Buffer | "too large" | "QoS 2"> {
+  *read(chunk: Buffer): Generator<Buffer | Skipped> {
     const bytes = this.#head.length === 0 ? chunk : Buffer.concat([this.#head, chunk]);
     this.#head = EMPTY;
     for (let at = 0; at < bytes.length;) {
       if (this.#bytesLeft > 0) {
         const piece = bytes.subarray(at, at + this.#bytesLeft);
-        this.#partial?.set(piece, this.#partial.length - this.#bytesLeft);
+        piece.copy(this.#partial, this.#packetBytes - this.#bytesLeft);
         this.#bytesLeft -= piece.length;
         at += piece.length;
-        if (this.#bytesLeft === 0 && this.#partial !== null) yield checkTopic(this.#partial);
+        if (this.#bytesLeft === 0) yield this.#sift(this.#partial);
         continue;
       }
       const [type, frame] = [bytes.readUInt8(at), frameAt(bytes, at)];
@@ -102,16 +113,33 @@ export class PacketReader {
       this.#isFirst = false;
       const packetBytes = frame.headBytes + frame.remainingLength;
       const fits = frame.remainingLength <= this.#remainingLengthMax;
-      const isKept = fits && (type & QOS_2) === 0;
-      if (isKept && at + packetBytes <= bytes.length) {
-        yield checkTopic(bytes.subarray(at, at + packetBytes));
+      if (at + packetBytes <= bytes.length) {
+        yield this.#sift(bytes.subarray(at, at + packetBytes));
         at += packetBytes;
       } else {
+        this.#packetBytes = packetBytes;
         this.#bytesLeft = packetBytes;
-        this.#partial = isKept ? Buffer.allocUnsafe(packetBytes) : null;
-        if (!isKept) yield fits ? "QoS 2" : "too large";
+        this.#partial = Buffer.allocUnsafe(fits ? packetBytes : Math.min(packetBytes, OVERSIZED_BYTES_KEPT));
       }
     }
+  }
+
+  /** `packet` is whole, unless it is oversized. Throws if it is a PUBLISH that is too short for its topic and its packet ID. */
+  #sift(packet: Buffer): Buffer | Skipped {
+    const type = packet.readUInt8(0);
+    const frame = frameAt(packet, 0);
+    if (frame === null || !isPublish(type)) return packet;
+    const { headBytes, remainingLength } = frame;
+    const topicBytes = packet.readUInt16BE(headBytes);
+    const fits = remainingLength <= this.#remainingLengthMax;
+    if (!fits || type & QOS_2) {
+      const topicAt = headBytes + TOPIC_LENGTH_BYTES;
+      const topic = packet.toString("utf8", topicAt, Math.min(topicAt + topicBytes, OVERSIZED_BYTES_KEPT));
+      return { reason: fits ? "QoS 2" : "too large", topic };
+    }
+    const idBytes = type & QOS_1 ? PACKET_ID_BYTES : 0;
+    if (TOPIC_LENGTH_BYTES + topicBytes + idBytes > remainingLength) throw invalidPacket(type);
+    return packet;
   }
 
   #isExpected(type: number, remainingLength: number): boolean {
@@ -133,16 +161,6 @@ export class PacketReader {
 
 function isPublish(type: number): boolean {
   return (type & 0xf0) === PLAIN_PUBLISH;
-}
-
-/** Returns `packet`. Throws if it is a PUBLISH that is too short for its topic and its packet ID. */
-function checkTopic(packet: Buffer): Buffer {
-  const [type, frame] = [packet.readUInt8(0), frameAt(packet, 0)];
-  if (frame === null || !isPublish(type)) return packet;
-  const idBytes = type & QOS_1 ? PACKET_ID_BYTES : 0;
-  if (TOPIC_LENGTH_BYTES + packet.readUInt16BE(frame.headBytes) + idBytes > frame.remainingLength)
-    throw invalidPacket(type);
-  return packet;
 }
 
 function invalidPacket(type: number): TrivetError {

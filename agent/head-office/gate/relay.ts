@@ -74,7 +74,7 @@ export class Relay {
     const reader = new PacketReader(PACKET_BYTES_MAX);
     broker.on("data", (chunk: Buffer) => {
       try {
-        for (const packet of reader.read(chunk)) if (typeof packet !== "string") this.#deliver(packet);
+        for (const packet of reader.read(chunk)) if (Buffer.isBuffer(packet)) this.#deliver(packet);
       } catch (error) {
         client.destroy(error as Error);
       }

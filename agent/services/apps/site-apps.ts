@@ -11,7 +11,7 @@ import type { Task } from "../../platform/async/scope.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, unlessInvalid } from "../../platform/trivet-error.ts";
 import { readTrust } from "../fleet/artifact-policy.ts";
-import { refused } from "../fleet/document/fleet-document.ts";
+import { refused, TOO_LARGE } from "../fleet/document/fleet-document.ts";
 import { REGISTRY_LOGIN, unseal, unwrapSealingKeys } from "../fleet/sealing.ts";
 import { formatKeyLine, idOfKey, keyOfLine } from "../fleet/signature.ts";
 import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../fleet/site/apps-link.ts";
@@ -259,10 +259,11 @@ export class SiteApps implements AppsLink {
   }
 
   onMessage({ kind, app, bytes }: AppMessage): void {
-    this.#offered.set(
-      { catalog: CATALOG, sealingKeys: SEALING_KEYS, document: `document.${app}` }[kind],
-      bytes,
-    );
+    const name = { catalog: CATALOG, sealingKeys: SEALING_KEYS, document: `document.${app}` }[kind];
+    if (bytes === "too large") {
+      this.#offered.delete(name);
+      this.#refusals.set(name, { digest: hashDocument(Buffer.of()), reason: TOO_LARGE });
+    } else this.#offered.set(name, bytes);
     this.#refreshing.wake();
   }
 

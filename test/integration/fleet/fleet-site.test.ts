@@ -145,6 +145,33 @@ t.test("a site in its fleet", async (t) => {
     );
   });
 
+  await t.test("an oversized message counts only against its own topic", async (t) => {
+    const { client, site } = await start(t, async () => []);
+    const refused = () =>
+      site.nodeStatus?.problems.flatMap(({ id, subject }) => (id === "a-document-is-refused" ? subject : []));
+    const untilRefused = (name: string) =>
+      until(`${name} is refused`, DEADLINE_MS, async () => refused()?.includes(name) || null);
+    await publish(client, { version: 1 });
+    await until("it has subscribed", DEADLINE_MS, async () => site.report?.seen.fleet === 1 || null);
+    const large = Buffer.alloc(70_000);
+    // Any person with a grant may publish on the first of these.
+    for (const topic of [TOPICS.tunnelIn, TOPICS.receipt, TOPICS.resent, TOPICS.pollSite])
+      await client.publishAsync(topic, large, { qos: 1 });
+    await client.publishAsync(TOPICS.fleet, "unsigned", { qos: 1 });
+    await untilRefused("fleet");
+    t.strictSame(refused(), ["fleet"]);
+
+    await client.publishAsync(TOPICS.site, large, { qos: 1 });
+    await untilRefused("site");
+    t.match(site.nodeStatus?.problems.at(-1)?.text, /^site refused: .* exceeds the limit of 65536 bytes/);
+    await client.publishAsync(TOPICS.site, "", { qos: 1 });
+    await until(
+      "deleting it ends the refusal",
+      DEADLINE_MS,
+      async () => !refused()?.includes("site") || null,
+    );
+  });
+
   await t.test("an unreadable stored document is reported and replaced", async (t) => {
     const { client, objects, site, reconcile } = await start(t, async () => []);
     const untilState = (state: string): Promise<true> =>

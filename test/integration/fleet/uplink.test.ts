@@ -48,7 +48,8 @@ function start(
     logger: { log: () => undefined },
     onDocuments: (found) =>
       documents.push(...Object.values(found).map((body) => Buffer.from(body).toString())),
-    onTooLarge: () => documents.push("too large"),
+    onTooLarge: (name) => documents.push(`${name} is too large`),
+    onAppMessage: ({ app, bytes }) => documents.push(`app ${app} is ${bytes}`),
     onReportRequested: () => undefined,
     onRetainedReport: (report) => retained.push(report.toString()),
   });
@@ -168,8 +169,19 @@ t.test("an uplink reaches its broker", async (t) => {
     await operator.publishAsync(fleet, Buffer.alloc(100_000), { retain: true, qos: 1 });
     const { documents } = start(t, { broker: `mqtt://127.0.0.1:${plain}` });
     await until("the other document is there", DEADLINE_MS, async () => (documents.length > 1 ? true : null));
-    t.strictSame(documents, ["too large", "what is wanted"]);
+    t.strictSame(documents, ["fleet is too large", "what is wanted"]);
     await operator.publishAsync(fleet, "", { retain: true, qos: 1 });
+  });
+
+  await t.test("a team's oversized message counts against its own app", async (t) => {
+    await operator.publishAsync(`${fleetTopics(PLACE).app}till`, Buffer.alloc(70_000), {
+      retain: true,
+      qos: 1,
+    });
+    const { uplink, documents } = start(t, { broker: `mqtt://127.0.0.1:${plain}` });
+    uplink.followApps(new Map([["till", Buffer.from("report")]]));
+    await until("the site's document is there", DEADLINE_MS, async () => documents.length > 1 || null);
+    t.strictSame(documents.toSorted(), ["app till is too large", "what is wanted"]);
   });
 
   await t.test("another client connects as this site", async (t) => {

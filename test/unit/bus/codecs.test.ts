@@ -141,9 +141,10 @@ t.test("FrameGuard take() starts no more packets than allowed, and drops nothing
 
 const CONNACK = Buffer.of(0x20, 2, 0, 0);
 
-t.test("PacketReader read() skips only messages above the limit", async () => {
-  const packet = (length: number, nth: number): Buffer => encodePublish("a", Buffer.alloc(length - 3, nth));
-  const lengths = fc.array(fc.integer({ min: 128, max: 900 }), { maxLength: 8 });
+t.test("PacketReader read() skips only messages above the limit, and names their topics", async () => {
+  const packet = (length: number, nth: number): Buffer =>
+    encodePublish(`${nth}`, Buffer.alloc(length - 3, nth));
+  const lengths = fc.array(fc.integer({ min: 128, max: 1_500 }), { maxLength: 8 });
   await fc.assert(
     fc.property(lengths, fc.array(fc.integer({ min: 1, max: 500 }), { minLength: 1 }), (sizes, cuts) => {
       const reader = new PacketReader(400);
@@ -155,7 +156,9 @@ t.test("PacketReader read() skips only messages above the limit", async () => {
         passed.push(...reader.read(stream.subarray(at, end)));
         at = end;
       }
-      const expected = packets.map((each, nth) => ((sizes[nth] ?? 0) <= 400 ? each : "too large"));
+      const expected = packets.map((each, nth) =>
+        (sizes[nth] ?? 0) <= 400 ? each : { reason: "too large", topic: `${nth}` },
+      );
       return isDeepStrictEqual(passed, [CONNACK, ...expected]);
     }),
   );
@@ -165,7 +168,8 @@ t.test("PacketReader read() skips messages with QoS 2", async (t) => {
   const publish = (qos: 1 | 2, flag: boolean) =>
     generate({ cmd: "publish", topic: "a", payload: "b", messageId: 1, qos, dup: flag, retain: flag });
   const stream = Buffer.concat([CONNACK, publish(2, false), publish(1, true), publish(2, true)]);
-  t.strictSame([...new PacketReader(400).read(stream)], [CONNACK, "QoS 2", publish(1, true), "QoS 2"]);
+  const skipped = { reason: "QoS 2", topic: "a" };
+  t.strictSame([...new PacketReader(400).read(stream)], [CONNACK, skipped, publish(1, true), skipped]);
 });
 
 t.test("a packet that arrives byte by byte reaches the parser in a few pieces", async (t) => {

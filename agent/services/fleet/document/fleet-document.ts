@@ -32,6 +32,7 @@ import {
 } from "../signature.ts";
 
 export const DOCUMENT_BYTES_MAX = 64 * 1024;
+export const TOO_LARGE = `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`;
 const DEPTH_MAX = 32;
 const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*/g;
 /** The number of apps is limited because they are all written in one log entry. */

@@ -61,5 +61,5 @@ export interface AppMessage {
   readonly kind: "catalog" | "sealingKeys" | "document";
   /** Empty unless the message is an app's document. */
   readonly app: string;
-  readonly bytes: Buffer;
+  readonly bytes: Buffer | "too large";
 }

@@ -5,7 +5,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Task, Timeout } from "../../../platform/async/scope.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { desiredBroker, desiredState } from "../document/desired-state.ts";
-import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
+import { TOO_LARGE } from "../document/fleet-document.ts";
 import { signJson } from "../signature.ts";
 import {
   type Admission,
@@ -36,8 +36,6 @@ const OUTAGE_GRACE_MS = 15_000;
 const UNCONTESTED_MS = 15_000;
 /** A fault is truncated because each node announces it to all others. */
 const FAULT_LENGTH_MAX = 300;
-/** The name under which an oversized document is reported. It was never read, so its real name is unknown. */
-const SOME_DOCUMENT = "document";
 
 type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
 
@@ -270,8 +268,8 @@ export class SiteLink {
         if (report !== null) this.#rival.onReport(report, this.#options.clusterId() ?? "");
       },
       standing: () => this.#standing,
-      onTooLarge: () =>
-        this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
+      // A refusal without a digest would count against every document that head office sends.
+      onTooLarge: (name) => this.#noteFault(name, TOO_LARGE, Buffer.of()),
       onReportRequested: (withinMs) =>
         this.#requestedReport.set(this.#options.random.float() * withinMs, () => this.#publishReport(true)),
     });
@@ -323,7 +321,7 @@ export class SiteLink {
     await this.#site.store(known, admission);
   }
 
-  #noteFault(name: DocumentName | typeof SOME_DOCUMENT, fault: string | null, body?: Uint8Array): void {
+  #noteFault(name: DocumentName, fault: string | null, body?: Uint8Array): void {
     if (fault === null) this.#refused.delete(name);
     else {
       this.#refused.set(name, {

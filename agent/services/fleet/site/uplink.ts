@@ -5,6 +5,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import { Backoff } from "../../../platform/async/retry.ts";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
 import type { Clock } from "../../../platform/clock.ts";
+import { TokenBucket } from "../../../platform/limits/token-bucket.ts";
 import { messageOf } from "../../../platform/trivet-error.ts";
 import {
   describeLinkFault,
@@ -32,6 +33,8 @@ const LIMITS = {
   packetsPerSecondMax: 100,
   unackedMax: 64,
 };
+/** A flood of oversized messages must not fill the log. */
+const WARNING_RATE = { burst: 5, intervalMs: 60_000 };
 /** The longest time for which a poll may delay a report. */
 const POLL_MS_MAX = 3_600_000;
 /** If this many consecutive connections each last less than `SHORT_MS`, another client is probably using this site's id. */
@@ -131,8 +134,8 @@ interface UplinkOptions extends Context {
   readonly onDocuments: (documents: Documents) => void;
   /** Called when a document's retained message is deleted from the broker. */
   readonly onDeleted?: (name: keyof Documents) => void;
-  /** Called when a message was dropped for exceeding the size limit of documents. */
-  readonly onTooLarge: () => void;
+  /** Called when a document was dropped for its size. */
+  readonly onTooLarge: (name: keyof Documents) => void;
   /** Called when the operator requests a report within `withinMs`. */
   readonly onReportRequested: (withinMs: number) => void;
   /** Called when the site's subscriptions are in place, after each connect. */
@@ -156,6 +159,7 @@ export class Uplink {
   readonly #retry: Timeout;
   readonly #settling: Timeout;
   readonly #denials: Backoff;
+  readonly #warnings: TokenBucket;
   readonly keepalive: Keepalive;
   #client: BrokerClient | null = null;
   #losses = 0;
@@ -180,6 +184,7 @@ export class Uplink {
     this.#retry = this.#scope.timeout();
     this.#settling = this.#scope.timeout();
     this.#denials = new Backoff(DENIED_MS, DENIED_MS_MAX, options.random);
+    this.#warnings = new TokenBucket(options.clock, WARNING_RATE);
     this.#topics = fleetTopics(options.enrolment);
     this.keepalive = new Keepalive(options.clock, options.keepaliveS);
     this.#connect();
@@ -269,7 +274,7 @@ export class Uplink {
   }
 
   #startClient(open: () => Duplex): void {
-    const { enrolment, clock, logger, onTooLarge } = this.#options;
+    const { enrolment, clock, logger } = this.#options;
     const { site, broker, password } = enrolment;
     const client = new BrokerClient(
       open(),
@@ -282,7 +287,7 @@ export class Uplink {
         connectTimeout: CONNECT_TIMEOUT_MS,
         will: { topic: this.#topics.online, payload: Buffer.from("offline"), qos: 1, retain: true },
       },
-      { ...LIMITS, clock, onTooLarge },
+      { ...LIMITS, clock, onTooLarge: (topic) => this.#onTooLarge(topic) },
     );
     this.#client = client;
     let fault: Error | null = null;
@@ -409,10 +414,21 @@ export class Uplink {
     else if (payload.length > 0) this.#onAppMessage(topic, Buffer.from(payload));
   }
 
-  #onAppMessage(topic: string, bytes: Buffer): void {
+  /** Other topics have other senders. Any person with a grant may publish on `tunnelIn`, and must not make the site look ill. */
+  #onTooLarge(topic: string): void {
+    const name = (["fleet", "site"] as const).find((each) => topic === this.#topics[each]);
+    if (name !== undefined) this.#options.onTooLarge(name);
+    else if (!this.#onAppMessage(topic, "too large") && this.#warnings.tryTake())
+      this.#options.logger.log("warn", "Dropped an oversized message from the fleet broker.", { topic });
+  }
+
+  /** Returns false if the topic is not one of the apps'. */
+  #onAppMessage(topic: string, bytes: AppMessage["bytes"]): boolean {
     const kind = (["catalog", "sealingKeys"] as const).find((each) => topic === this.#topics[each]);
     const app = this.#appReports.keys().find((each) => topic === this.#topics.app + each) ?? "";
-    if (kind || app) this.#options.onAppMessage?.({ kind: kind ?? "document", app, bytes });
+    if (!kind && !app) return false;
+    this.#options.onAppMessage?.({ kind: kind ?? "document", app, bytes });
+    return true;
   }
 
   #deliverDocuments(): void {
