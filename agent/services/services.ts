@@ -208,6 +208,7 @@ function followFleet(context: Context, node: Node, updates: UpdateService, later
         `${settings.name} does not run Kubernetes. Try another box with --node.`,
       );
     },
+    onRevoked: () => later.kubernetes()?.reconcileSoon(),
     remoteAccess: settings.remoteAccess,
     tunnelBytesPerS: () => settings.tunnelBytesPerS,
     clusterKeyId: () => keys.idInUse,
@@ -416,6 +417,7 @@ async function runKubernetes(
     serveSql: api.openNetwork,
     readMetrics: api.readMetrics,
     enrolment: () => fleet.enrolment,
+    revokedPeople: () => fleet.revokedPeople,
     backups: () => (later.backups()?.hasRepository ? later.backups() : null),
     announceName: (name) => discovery.announceName(name),
   });

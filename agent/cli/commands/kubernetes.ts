@@ -15,16 +15,12 @@ import {
 import { findTool, requireTool } from "../../privileged/kubernetes-host/run-tool.ts";
 import { Children, SYSTEMD } from "../../privileged/kubernetes-host/supervisor.ts";
 import { isArchiveName } from "../../services/kubernetes/archives.ts";
-import {
-  buildKubeconfig,
-  CLUSTER_ROLES,
-  groupOf,
-  KubernetesAuthority,
-} from "../../services/kubernetes/authority.ts";
+import { buildKubeconfig, CLUSTER_ROLES, KubernetesAuthority } from "../../services/kubernetes/authority.ts";
 import { IMAGES_DIRECTORY, PORTS } from "../../services/kubernetes/box-layout.ts";
 import { apiServerUrls, type BoxSpec, parseBoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { callHost } from "../../services/kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../services/kubernetes/installation.ts";
+import { stampedGroups } from "../../services/kubernetes/kubeconfig-stamp.ts";
 import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
 import { DAYS_FLAG, readExpiryMs, recordCertificate } from "./key.ts";
@@ -71,7 +67,11 @@ export const kubeconfigCommand: Command = {
   name: "kubeconfig",
   summary: "print a kubeconfig with a new client certificate (run as root on a box)",
   flags: [
-    { name: "user", placeholder: "NAME", doc: "Kubernetes user name (default admin)" },
+    {
+      name: "user",
+      placeholder: "NAME",
+      doc: "Kubernetes user name; in a fleet, the name of the person's grant (default admin)",
+    },
     {
       name: "role",
       placeholder: "view|edit|admin",
@@ -102,7 +102,8 @@ export const kubeconfigCommand: Command = {
       );
     const untilMs = readExpiryMs(args);
     const spec = await readSpec();
-    const pair = new KubernetesAuthority(spec.secret).issue({ user, group: groupOf(role), untilMs });
+    const group = stampedGroups(user, role, spec.revokedPeople ?? []);
+    const pair = new KubernetesAuthority(spec.secret).issue({ user, group, untilMs });
     // Add the site address as one more server. Its name, "site.address", cannot collide with the name of a box.
     const site =
       spec.siteAddress === null

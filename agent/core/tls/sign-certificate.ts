@@ -91,7 +91,8 @@ export interface CertificatePair {
 
 /** The two attributes of a distinguished name that Trivet uses. */
 export interface CertificateName {
-  readonly organization: string;
+  /** Kubernetes takes each organization for a group. */
+  readonly organization: string | readonly string[];
   readonly commonName: string;
 }
 
@@ -216,7 +217,7 @@ function criticalExtension(id: Buffer, value: Buffer): Buffer {
 
 function distinguishedName({ organization, commonName }: CertificateName): Buffer {
   return sequence(
-    setOf(sequence(ORGANIZATION, utf8String(organization))),
+    ...[organization].flat().map((each) => setOf(sequence(ORGANIZATION, utf8String(each)))),
     setOf(sequence(COMMON_NAME, utf8String(commonName))),
   );
 }

@@ -13,7 +13,7 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
-import { ROLES } from "../../core/security/access-tokens.ts";
+import { includesRole, ROLES } from "../../core/security/access-tokens.ts";
 import { publicKeyOf } from "../../platform/crypto/identity-key.ts";
 import { decryptWith, encryptFor } from "../../platform/crypto/wrapped-key.ts";
 import { json, nullable, object, text } from "../../platform/encoding/codec.ts";
@@ -33,6 +33,7 @@ import { followSuccessions, isKept, type Trust, type Vouched } from "../../servi
 import {
   GRANT_ID_BYTES,
   type Grant,
+  type ListedPerson,
   openGrant,
   openRevocations,
   signGrant,
@@ -55,6 +56,8 @@ import { describeSites } from "./rollout/site-progress.ts";
 
 /** A grant must fit into a tunnel's `Hello`, where its quotes are escaped. */
 const SITES_BYTES_MAX = 32 * 1024;
+/** A revoked admin with a longer list of sites counts as an admin of all sites. Otherwise a few such lists would fill the revocations. */
+const ADMIN_SITES_BYTES_MAX = 4 * 1024;
 /** Sites report at most once in ten seconds by themselves, so `grant revoke` polls them. A box passes a list on to the others within seconds. */
 const CONFIRM = { polls: 4, pauseMs: 2_000 };
 const WARNING_MS = 14 * UNIT_MS.d;
@@ -114,9 +117,16 @@ export async function grant(args: ParsedArguments): Promise<void> {
     role: parseChoice(args, "role", ROLES) ?? before?.role ?? "reader",
     lifeMs: DAYS.readMs(args),
   };
+  // The sites would go on accepting the wider grant.
+  if (fleet.grants.some((each) => each.name === name && isValid(each) && !covers(terms, each)))
+    throw new UsageError(
+      `${name} has a grant that allows more, and a new one does not replace it. Run trivet grant revoke ${name} first`,
+    );
   const file = args.has("key") ? `${name}.grant` : OWN_GRANT;
   const issued = await issueGrant(fleet, terms, { key, grantKey: readGrantKey(args, fleet) }, file);
-  const earlier = fleet.grants.filter((each) => each.name === name && isValid(each)).length;
+  const isOutlasted = fleet.grants.some(
+    (each) => each.name === name && isValid(each) && each.expiresMs > issued.expiresMs,
+  );
   const grants = [...fleet.grants, issued];
   await writeFleet({ ...fleet, grants });
   // The broker refuses an expired login by itself, so this only keeps its files short.
@@ -128,14 +138,18 @@ export async function grant(args: ParsedArguments): Promise<void> {
     ...(args.has("key")
       ? [`Send it and ${FLEET_FILE} to ${name}, who saves it as ${OWN_GRANT}. Neither file has a secret.`]
       : []),
-    ...(earlier > 0
-      ? [
-          `The sites still accept earlier grants of ${name}. To take rights away, revoke those, and then grant again.`,
-        ]
+    ...(isOutlasted
+      ? [`An earlier grant of ${name} lasts longer. To end it, revoke ${name}, and then grant again.`]
       : []),
     ...(fleet.hasServer ? [COPY_SERVER] : []),
   ];
   printResult(args, { ...issued, file }, lines);
+}
+
+/** True if `terms` allow all that `other` does. */
+function covers({ role, sites }: Pick<Grant, "role" | "sites">, other: IssuedGrant): boolean {
+  if (!includesRole(role, other.role)) return false;
+  return sites === null || (other.sites !== null && new Set(sites).isSupersetOf(new Set(other.sites)));
 }
 
 function parseSites(args: ParsedArguments, fleet: Fleet, fallback: Grant["sites"]): Grant["sites"] {
@@ -252,7 +266,7 @@ export async function revoke(args: ParsedArguments): Promise<number> {
   });
   if (known.hasServer) await setPersonLogin(known.fleet, name, null);
   const unconfirmed = await withBroker(args, async (broker) =>
-    findUnconfirmed(broker, await publishRevocations(broker, key)),
+    findUnconfirmed(broker, await publishRevocations(broker, key, name)),
   ).catch((cause: unknown) => {
     if (!isTrivetError(cause)) throw cause;
     throw new TrivetError(
@@ -262,7 +276,7 @@ export async function revoke(args: ParsedArguments): Promise<number> {
     );
   });
   const lines = [
-    `Revoked the grants of ${name}.`,
+    `Revoked the grants of ${name}, and any kubeconfig for that user.`,
     unconfirmed.length === 0
       ? "All sites have confirmed it."
       : `Not confirmed yet by ${describeSites(unconfirmed)}. A site gets the revocation when it connects.`,
@@ -276,9 +290,10 @@ export async function revoke(args: ParsedArguments): Promise<number> {
 /** An admin can become root on the boxes, and some of what root does is beyond a revocation. */
 function listLeftovers(name: string): readonly string[] {
   return [
-    `The sites also revoke the tokens that ${name} has made with trivet --site. They cannot end these, so check the audit trail for grant:${name}:`,
+    `The sites also revoke the tokens that ${name} has made with trivet --site, and every admin kubeconfig where ${name} was an admin.`,
+    `They cannot end these, so check the audit trail for grant:${name}:`,
     "- a box that has joined: check trivet --site SITE node list, and remove it with node remove --stolen",
-    "- a copy of the cluster key, a kubeconfig or an etcd certificate: run trivet --site SITE key rotate",
+    "- a copy of the cluster key, or an etcd certificate: run trivet --site SITE key rotate",
     "- a token that was made over SSH: look for the maker `operator` in trivet --site SITE token list",
     "- an SSH key: remove it from /root/.ssh/authorized_keys on each box",
     "- a Kubernetes service account or role binding: delete it with kubectl",
@@ -287,9 +302,14 @@ function listLeftovers(name: string): readonly string[] {
 
 /**
  * Publishes the revoked grants, signed with the fleet's `key`, and resolves with the time in the list. That time also reaches sites whose
- * clock is behind, so this is worth doing even if no grant is revoked. Rejects as `FleetBroker.publish` does.
+ * clock is behind, so this is worth doing even if no grant is revoked. `revokedName` is the person who has just been revoked.
+ * Rejects as `FleetBroker.publish` does.
  */
-export async function publishRevocations(broker: FleetBroker, key: KeyObject): Promise<number> {
+export async function publishRevocations(
+  broker: FleetBroker,
+  key: KeyObject,
+  revokedName?: string,
+): Promise<number> {
   const { fleet, grants } = broker.fleet;
   const copy = broker.published.revocations;
   // Keep what another desk has revoked, since its fleet.json may be newer.
@@ -304,14 +324,34 @@ export async function publishRevocations(broker: FleetBroker, key: KeyObject): P
   ]);
   // The list's time shows a site that these have expired. An admin's grant stays, because its tokens outlast it.
   for (const { id, role, expiresMs } of grants) if (expiresMs <= signedMs && role !== "admin") ids.delete(id);
-  const list = signRevocations({ fleet, signedMs, grants: [...ids] }, key);
-  if (list.length > DOCUMENT_BYTES_MAX)
+  const sign = (people: readonly ListedPerson[]) =>
+    signRevocations({ fleet, signedMs, grants: [...ids], people }, key);
+  const roomBytes = DOCUMENT_BYTES_MAX - sign([]).length;
+  if (roomBytes < 0)
     throw new TrivetError(
       "too-large",
       "The list of revoked grants is full. A grant leaves it when it expires, unless it is an admin's.",
     );
-  await broker.retain(copy, list);
+  const own = grants.filter(({ isRevoked }) => isRevoked).map(listPerson);
+  const newest = own.filter(({ name }) => name === revokedName);
+  const people = [...newest, ...earlier.flatMap((each) => each.people ?? []), ...own];
+  await broker.retain(copy, sign(takeFitting(people, roomBytes)));
   return signedMs;
+}
+
+function listPerson({ id, name, role, sites }: IssuedGrant): ListedPerson {
+  const adminAt = JSON.stringify(sites).length > ADMIN_SITES_BYTES_MAX ? null : sites;
+  return { grant: id, name, adminAt: role === "admin" ? adminAt : [] };
+}
+
+/** Returns one entry for each grant, in order, as far as there is room. The others were revoked long ago, and the sites remember them. */
+function takeFitting(people: readonly ListedPerson[], roomBytes: number): readonly ListedPerson[] {
+  const unique = new Map(people.map((person) => [person.grant, person]));
+  let bytes = 0;
+  return [...unique.values()].filter((person) => {
+    bytes += Buffer.byteLength(`${JSON.stringify(person)},`);
+    return bytes <= roomBytes;
+  });
 }
 
 /** Resolves with the sites whose boxes do not all have the list of that time. */

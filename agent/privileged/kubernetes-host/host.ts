@@ -188,7 +188,7 @@ function renderFile(file: ProgramFile, { secret, certificates }: BoxSpec): strin
   if ("secret" in file)
     return file.secret === "authority key" ? authority.privateKey : deriveServiceAccountKey(secret);
   if ("kubeconfig" in file) {
-    const server = new Map([["local", `https://127.0.0.1:${PORTS.api}`]]);
+    const server = new Map([["local", `https://127.0.0.1:${file.port ?? PORTS.api}`]]);
     return JSON.stringify(buildKubeconfig(server, certificates.root, authority.issue(file.kubeconfig)));
   }
   const signer = file.isFrontProxy ? new KubernetesAuthority(secret, "front proxy authority") : authority;

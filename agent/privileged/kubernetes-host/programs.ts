@@ -1,5 +1,5 @@
 import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
-import { type Subject, secretKeyId } from "../../services/kubernetes/authority.ts";
+import { CLUSTER_ROLES, groupOf, type Subject, secretKeyId } from "../../services/kubernetes/authority.ts";
 import {
   apiServiceAddressOf,
   bridgeAddressOf,
@@ -19,8 +19,8 @@ export type ProgramFile =
   | string
   /** A certificate, followed by its chain and its key. */
   | { readonly certificate: Subject; readonly isFrontProxy?: true }
-  /** A kubeconfig for the box's own API server. */
-  | { readonly kubeconfig: Subject }
+  /** A kubeconfig for the box's own API server, or for another of its ports. */
+  | { readonly kubeconfig: Subject; readonly port?: number }
   | { readonly secret: "authority key" | "service account key" };
 
 /** The flags and files of one program. The program is restarted whenever they change. */
@@ -103,6 +103,38 @@ const AUDIT_POLICY = {
   ],
 };
 
+/**
+ * Before RBAC, the agent may deny a request that comes with a kubeconfig (see `KubeconfigCheck`). Pods, Kubernetes' components and root's
+ * own kubectl never wait for that. Nor do tunnels, which check their grant themselves.
+ */
+function authorization(webhookFile: string): string {
+  const groups = JSON.stringify(Object.keys(CLUSTER_ROLES).map(groupOf));
+  const webhook = {
+    connectionInfo: { type: "KubeConfigFile", kubeConfigFile: webhookFile },
+    subjectAccessReviewVersion: "v1",
+    matchConditionSubjectAccessReviewVersion: "v1",
+    matchConditions: [
+      { expression: `request.groups.exists(group, group in ${groups})` },
+      { expression: "!request.user.startsWith('grant:')" },
+      // kubectl first asks which kinds of object there are. If that is refused, it prints "unknown" in place of the reason.
+      {
+        expression:
+          "!has(request.nonResourceAttributes) || !request.nonResourceAttributes.path.matches('^/apis?(/|$)')",
+      },
+    ],
+    // The API server remembers the agent's answer for this long.
+    unauthorizedTTL: "1s",
+    timeout: "10s",
+    failurePolicy: "Deny",
+  };
+  const authorizers = [
+    { type: "Node", name: "node" },
+    { type: "Webhook", name: "revocations", webhook },
+    { type: "RBAC", name: "rbac" },
+  ];
+  return JSON.stringify({ apiVersion: SERVER_CONFIG, kind: "AuthorizationConfiguration", authorizers });
+}
+
 /** Returns the encryption configuration. The `identity` provider reads Secrets that were stored unencrypted, for example by k3s. */
 function encryption(secretKeys: readonly string[]): string {
   const keys = secretKeys.map((key) => ({
@@ -148,6 +180,8 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "encryption.json": encryption(spec.secretKeys),
       "admission.json": JSON.stringify(POD_SECURITY),
       "audit.json": JSON.stringify(AUDIT_POLICY),
+      "authorization.json": authorization(at("webhook.json")),
+      "webhook.json": { kubeconfig: { user: "kube-apiserver" }, port: PORTS.kubeconfigCheck },
     },
     flags: {
       "encryption-provider-config": at("encryption.json"),
@@ -162,7 +196,7 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "tls-private-key-file": at("server.pem"),
       "client-ca-file": at("authority.pem"),
       "anonymous-auth": false,
-      "authorization-mode": "Node,RBAC",
+      "authorization-config": at("authorization.json"),
       // Deny `externalIPs`, which would let a Service capture the boxes' traffic to any address (CVE-2020-8554).
       "enable-admission-plugins": "NodeRestriction,DenyServiceExternalIPs",
       "allow-privileged": true,

@@ -54,7 +54,7 @@ export class KubernetesAuthority {
 /** The subject of a certificate, in Kubernetes' terms. */
 export interface Subject {
   readonly user: string;
-  readonly group?: string;
+  readonly group?: string | readonly string[];
   /** A server's host names and IP addresses. Omit them for a client certificate. */
   readonly names?: readonly string[];
   /** The expiry as wall clock time. If omitted, the certificate never expires. */

@@ -72,6 +72,7 @@ export const PORTS = {
   /** Both are open only while the box sends metrics. */
   agentMetrics: 10261,
   vmagent: 10262,
+  kubeconfigCheck: 10263,
 } as const;
 
 const SSH_PORT = 22;

@@ -71,6 +71,10 @@ const METRICS_TARGET = object({
 });
 export type MetricsTarget = Parsed<typeof METRICS_TARGET>;
 
+/** The holder of a revoked grant, with the grant's id. */
+const REVOKED_PERSON = object({ grant: v.string(), name: v.string(), isAdmin: v.boolean() });
+export type RevokedPerson = Parsed<typeof REVOKED_PERSON>;
+
 /** The desired state of Kubernetes on one box. */
 const BOX_SPEC = object({
   ...BOX_PLACE.entries,
@@ -93,6 +97,8 @@ const BOX_SPEC = object({
   /** The keys for Secrets. The first one encrypts. */
   secretKeys: shortList(KEY),
   hasAuditLog: v.boolean(),
+  /** No program gets these. They let `trivet kubeconfig` stamp a certificate even while the agent is down. */
+  revokedPeople: v.optional(v.array(REVOKED_PERSON)),
   /** The API server's `--etcd-servers`. */
   datastore: shortList(ENDPOINT),
   /** The network's DNS servers. There may be none. */

@@ -179,6 +179,12 @@ t.test("an operator works at remote sites", async (t) => {
     await cy.until("--site 0421 status", /Warning: The grant of cy expires within 1 day\. To renew/);
     await cy.until("--site 0421 status", /The grant of cy has expired/);
     t.match(await office.run("grant create bo"), /bo is admin at all sites/, "a renewal keeps the terms");
+    for (const less of ["--role writer", "--sites 0421"])
+      t.match(
+        await office.try(`grant create bo ${less}`),
+        { code: 2, stderr: /allows more.*grant revoke bo/ },
+        less,
+      );
     t.notMatch(await office.read("server/mosquitto.passwd"), /^cy@/m);
     await office.reloadBroker();
     const token = (await office.run("--site 0421 token create pager --role admin --ttl 15s")).trim();
@@ -202,7 +208,9 @@ t.test("an operator works at remote sites", async (t) => {
       await office.run("--site 0421 token list"),
       /^first .* grant:di\n.*^second .* token:first\n.* join, .* grant:di$/ms,
     );
-    t.match(await office.try("grant revoke di"), { stdout: /cannot end these.*cluster key.*SSH key/s });
+    t.match(await office.try("grant revoke di"), {
+      stdout: /admin kubeconfig.*cannot end these.*cluster key.*SSH key/s,
+    });
     await office.until("--site 0421 token list", /^(?!.*(?:first|second|join)).*^plugs .* grant:bo$/ms);
     for (const token of [first, second]) t.match(await use(token, "token list"), { code: 1 });
     t.match(

@@ -84,7 +84,6 @@ for (const { commit, path } of findFixtures("node.tar.gz"))
     );
     await Promise.all([kitchen.endAsync(), screen.endAsync()]);
 
-    // On loopback, the agent looks at tokens only if it is told to.
     await agent.stop();
     agent.start("--http-tokens", "on");
     const statusWith = (token: string) =>

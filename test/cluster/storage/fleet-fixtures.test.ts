@@ -102,7 +102,6 @@ for (const { commit, path } of findFixtures("fleet.tar.gz"))
       const collector = await fleet.collect("head-office.db");
       one.start();
       two.start();
-      // On loopback, an agent looks at tokens only if it is told to.
       three.start("--http-tokens=on");
       await untilSame(() => readSqlite(officeSales(2)), [...stored, ...sold]);
       t.strictSame(await readSqlite("SELECT site, sale, sku, kg, hex(code) FROM line"), [

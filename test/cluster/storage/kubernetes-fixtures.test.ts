@@ -1,4 +1,5 @@
-import { globSync, readFileSync, utimesSync } from "node:fs";
+import { randomUUID } from "node:crypto";
+import { globSync, readFileSync, utimesSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
 import { findFixtures, unpack } from "../../fixtures/fixture-files.ts";
@@ -65,6 +66,56 @@ for (const { commit, path } of findFixtures("kubernetes.tar.gz"))
       await team.run("app deploy notes.yaml report.tar", ...QUICKLY);
       t.equal(await inApp(box, SHOW), shown(3, "only on the box"));
     });
+
+    await step(
+      "revoking a person ends her kubeconfig, and an admin's ends all admin kubeconfigs",
+      async (t) => {
+        const create = async (user: string, role: string) => {
+          const file = join(directory, `${randomUUID()}.yaml`);
+          writeFileSync(file, await box.trivet("kubeconfig", "--user", user, "--role", role));
+          return () =>
+            box.kubectl(`--kubeconfig=${file} get pods`).then(
+              () => "works",
+              ({ message }: Error) => (/This kubeconfig ended/.test(message) ? "ended" : message),
+            );
+        };
+        const revoke = async (name: string, terms: string) => {
+          await desk.run(`key create --signing ${name}.key`);
+          await desk.run(`grant create ${name} --key ${name}.key.pem ${terms}`);
+          await desk.until(`grant revoke ${name}`, /^Revoked the grants/);
+        };
+        const [ana, di, admin, cy] = await Promise.all([
+          create("ana", "edit"),
+          create("di", "view"),
+          create("admin", "admin"),
+          create("cy", "edit"),
+        ]);
+        const tryAll = () => Promise.all([ana(), di(), admin(), cy()]);
+        t.strictSame(await tryAll(), ["works", "works", "works", "works"]);
+        await desk.run("site create 0007");
+        await revoke("di", "--role admin --sites 0007");
+        await revoke("ana", "--role writer");
+        await eventually("Ana's kubeconfig has ended", async () => (await ana()) === "ended");
+        t.strictSame(await tryAll(), ["ended", "ended", "works", "works"], "Di was no admin here");
+        await revoke("ed", "--role admin");
+        await eventually("the admin kubeconfig has ended", async () => (await admin()) === "ended");
+        t.equal(await cy(), "works");
+        const renewed = await create("ana", "admin");
+        t.equal(await renewed(), "works", "a new kubeconfig works");
+        t.match(await desk.run("--site 0421 kubectl get nodes"), "till-1", "and so does an admin's tunnel");
+        const review = {
+          apiVersion: "authorization.k8s.io/v1",
+          kind: "SubjectAccessReview",
+          spec: { user: "coredns", resourceAttributes: { verb: "list", resource: "services" } },
+        };
+        writeFileSync(join(directory, "review.json"), JSON.stringify(review));
+        t.equal(
+          await box.kubectl(`create -f ${join(directory, "review.json")} -o jsonpath={.status.allowed}`),
+          "true",
+          "a user without groups is left to RBAC",
+        );
+      },
+    );
 
     await step("a blank box gets the image, and restores the Secrets and the volume", async (t) => {
       await box.cutPower();

@@ -23,6 +23,7 @@ import {
 } from "../../../agent/services/fleet/tunnel/protocol.ts";
 import { ReliableStream, type Segment } from "../../../agent/services/fleet/tunnel/reliable-stream.ts";
 import { GRANTS_MAX, Revocations } from "../../../agent/services/fleet/tunnel/revocations.ts";
+import { isStale, stampedGroups } from "../../../agent/services/kubernetes/kubeconfig-stamp.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { withoutRemoteAccess } from "../../harness/fleet/no-remote-access.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
@@ -206,6 +207,37 @@ t.test("a revocation ends open tunnels, and no later list or restart undoes it",
     await box.open({ id: "b".repeat(16) }),
     { refusal: null },
     "a revoked grant does not move the time",
+  );
+});
+
+t.test("a revocation ends a kubeconfig for good, also after a restart", async (t) => {
+  const directory = new MemoryDirectory();
+  const { revocations, clock } = openBox(t, directory);
+  t.equal(revocations.people, null, "nothing is known before the file has been read");
+  await revocations.loaded;
+  const signer = idOfKey(fleetKey);
+  revocations.add(signer, { grants: [GRANT.id], signedMs: 1 });
+  const { digest } = revocations;
+  revocations.add(signer, { grants: [GRANT.id], people: [], signedMs: 1 });
+  t.equal(revocations.digest, digest, "a box that knows no people has nothing to learn");
+
+  const issue = (): readonly string[] => stampedGroups("ana", "edit", revocations.people ?? []);
+  const revoke = (grant: string, key = signer): void =>
+    revocations.add(key, { grants: [], people: [{ grant, name: "Ana", isAdmin: false }], signedMs: 2 });
+  const first = issue();
+  revoke("b".repeat(16));
+  const second = issue();
+  revoke("a".repeat(16));
+  const third = issue();
+  // A new fleet key repeats a revocation, and an old desk's list has no people.
+  revoke("b".repeat(16), idOfKey(newKey()));
+  revocations.add(signer, { grants: [], signedMs: 3 });
+  await runUntil(clock, () => clock.nowMs() >= 1_000, 3_000);
+  const restarted = openBox(t, directory).revocations;
+  await restarted.loaded;
+  t.strictSame(
+    [first, second, third].map((groups) => isStale("ana", groups, restarted.people ?? [])),
+    [true, true, false],
   );
 });
 

@@ -6,6 +6,7 @@ import type { Service, ServiceRoute } from "../../../core/status/service.ts";
 import type { Scope } from "../../../platform/async/scope.ts";
 import type { MetricsText } from "../../../platform/text/metrics-text.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import type { RevokedPerson } from "../tunnel/grant.ts";
 import type { AppsLink } from "./apps-link.ts";
 import type { Enrolment } from "./enrolment.ts";
 import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_OBJECTS } from "./fleet-objects.ts";
@@ -49,6 +50,8 @@ export class FleetService implements Service {
   /** Watches for an enrolment until `#site` takes over. */
   readonly #watching: Scope;
   #site: FleetSite | null = null;
+  /** True while this box knows that its site belongs to no fleet. */
+  #isStandalone = false;
 
   constructor(options: FleetServiceOptions) {
     this.#options = options;
@@ -62,6 +65,7 @@ export class FleetService implements Service {
     });
     const follow = (): void => {
       const isInFleet = siteFile !== null || mirror.all?.has(ENROLMENT);
+      this.#isStandalone = !isInFleet && mirror.all !== null;
       if (!isInFleet) defineTokens([]);
       (isInFleet ? this.#load() : updates.follow(null)).catch((reason: unknown) => {
         if (!scope.isClosed) logger.log("error", "Cannot start the fleet service.", { reason });
@@ -80,6 +84,12 @@ export class FleetService implements Service {
   /** Null unless the site belongs to a fleet. */
   get enrolment(): Enrolment | null {
     return this.#site?.enrolment ?? null;
+  }
+
+  /** The people whom head office has revoked. Null until this box knows them. */
+  get revokedPeople(): readonly RevokedPerson[] | null {
+    if (this.#site !== null) return this.#site.revokedPeople;
+    return this.#isStandalone ? [] : null;
   }
 
   /** True while any box is locking out a thief. Until that is done, `enrolment` does not know of the theft. */

@@ -16,7 +16,7 @@ import { ARCHITECTURE } from "../artifact-policy.ts";
 import { type DesiredState, desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { type DeviceToken, openSealedValues } from "../document/fleet-document.ts";
 import { findSigners, idOfKey } from "../signature.ts";
-import { openRevocations } from "../tunnel/grant.ts";
+import { openRevocations, peopleAt, type RevokedPerson } from "../tunnel/grant.ts";
 import { Revocations, type RevocationsOptions } from "../tunnel/revocations.ts";
 import {
   type Admission,
@@ -76,6 +76,8 @@ export interface FleetSiteOptions
   readonly bus: (TunnelOptions & RevocationsOptions & CureOptions)["bus"] & Pick<Bus, "keyMismatches">;
   /** The `remote-access` setting of this box. */
   readonly remoteAccess: RemoteAccess;
+  /** Called when `revokedPeople` may have changed. */
+  readonly onRevoked?: () => void;
   /** Returns the id of the cluster key in use. */
   readonly clusterKeyId: () => string;
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
@@ -138,7 +140,7 @@ export class FleetSite {
   constructor(options: FleetSiteOptions) {
     this.#options = options;
     this.#link = new SiteLink({ ...options, scope: options.scope.child() }, this);
-    this.#revocations = new Revocations({ ...options, onChanged: () => this.#endTokens() });
+    this.#revocations = new Revocations({ ...options, onChanged: () => this.#endAccess() });
     this.#cure = new Cure(options, {
       stored: () => this.#known?.enrolment ?? null,
       join: (text) => this.join(text),
@@ -162,6 +164,11 @@ export class FleetSite {
 
   get enrolment(): Enrolment | null {
     return this.#known?.enrolment ?? null;
+  }
+
+  /** See `Revocations.people`. */
+  get revokedPeople(): readonly RevokedPerson[] | null {
+    return this.#revocations.people;
   }
 
   /** The status for this node's presence, or null if the node has not loaded an enrolment. */
@@ -334,18 +341,20 @@ export class FleetSite {
 
   /** Takes a list of revoked grants from the broker, which is untrusted. */
   onRevocations(list: Buffer): void {
-    const { fleet, operators = [] } = this.#known?.enrolment ?? {};
+    const { fleet, site = "", operators = [] } = this.#known?.enrolment ?? {};
     try {
       const { content, keyId } = openRevocations(list, operators);
-      if (content.fleet === fleet) this.#revocations.add(keyId, content);
+      if (content.fleet === fleet)
+        this.#revocations.add(keyId, { ...content, people: peopleAt(site, content) });
     } catch (reason) {
       // A list that is signed with a new fleet key arrives again when the site has learned of that key, because it then reconnects.
       this.#options.logger.log("debug", "Ignored a list of revoked grants.", { reason });
     }
   }
 
-  /** Ends the tokens that people have made with revoked grants. That needs no quorum, and their records are deleted later. */
-  #endTokens(): void {
+  /** Ends the tokens and kubeconfigs of revoked people. That needs no quorum, and the tokens' records are deleted later. */
+  #endAccess(): void {
+    this.#options.onRevoked?.();
     this.#options.access.revokeGrants(this.#revocations.all);
     this.#deletingTokens.wake();
   }

@@ -28,9 +28,31 @@ const GRANT = object({
 });
 export type Grant = Parsed<typeof GRANT>;
 
-/** The grants that the fleet's key has revoked. It is retained on the broker. Sites keep an id even if a later list lacks it. */
-const REVOCATION_LIST = object({ fleet: v.string(), signedMs: TIME, grants: v.array(GRANT_ID) });
+/** The holder of a revoked grant. `adminAt` has the sites at which the grant was an admin's, and is null for all sites. */
+const LISTED_PERSON = object({ grant: GRANT_ID, name: v.string(), adminAt: v.nullable(v.array(v.string())) });
+export type ListedPerson = Parsed<typeof LISTED_PERSON>;
+
+/** The grants that the fleet's key has revoked. It is retained on the broker. Sites keep an entry even if a later list lacks it. */
+const REVOCATION_LIST = object({
+  fleet: v.string(),
+  signedMs: TIME,
+  grants: v.array(GRANT_ID),
+  /** The sites end these people's kubeconfigs. A kubeconfig may outlast a grant, so an entry stays when its grant expires. */
+  people: v.optional(v.array(LISTED_PERSON)),
+});
 export type RevocationList = Parsed<typeof REVOCATION_LIST>;
+
+/** The holder of a revoked grant, as one site knows her. */
+export const REVOKED_PERSON = object({ grant: GRANT_ID, name: v.string(), isAdmin: v.boolean() });
+export type RevokedPerson = Parsed<typeof REVOKED_PERSON>;
+
+export function peopleAt(site: string, { people = [] }: RevocationList): readonly RevokedPerson[] {
+  return people.map(({ grant, name, adminAt }) => ({
+    grant,
+    name,
+    isAdmin: adminAt?.includes(site) ?? true,
+  }));
+}
 
 export function signGrant(grant: Grant, grantKey: KeyObject): string {
   return signJson("grant", grant, [grantKey]).toString();

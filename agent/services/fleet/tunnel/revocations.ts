@@ -8,7 +8,7 @@ import { checked, json, mapOf } from "../../../platform/encoding/codec.ts";
 import { readWithBackup, writeWithBackup } from "../../../platform/files/atomic-file.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
 import { idOfKey } from "../signature.ts";
-import { GRANT_ID, TIME } from "./grant.ts";
+import { GRANT_ID, REVOKED_PERSON, type RevokedPerson, TIME } from "./grant.ts";
 
 const FILE = "revocations.json";
 const SHARE = "fleet/revocations";
@@ -21,6 +21,8 @@ const [RETRY_MS, IDLE_MS, TIMEOUT_MS] = [5_000, 600_000, 5_000];
 const SIGNED = object({
   /** The ids of revoked grants. */
   grants: v.array(GRANT_ID),
+  /** Their holders, in the order of their grants. It is left out if empty, so that the digest is the same as on a box that knows no people. */
+  people: v.optional(v.array(REVOKED_PERSON)),
   /** The latest time. */
   signedMs: TIME,
 });
@@ -53,19 +55,24 @@ export class Revocations {
   #shared = new Map<string, string>();
   #digest = "";
   #savedDigest = "";
+  #isLoaded = false;
 
   constructor(options: RevocationsOptions & Listener) {
     const { scope, directory, bus, logger } = options;
     this.#options = options;
     this.#saving = scope.every(IDLE_MS, () => this.#save());
     scope.defer(() => this.#saving.idle());
-    this.loaded = readWithBackup(directory, FILE, KNOWLEDGE.decode).then(
-      (stored) => {
-        for (const each of stored ?? []) this.add(...each);
-      },
-      (reason: unknown) =>
-        logger.log("warn", "Cannot read the revoked grants. Fetching them again.", { reason }),
-    );
+    this.loaded = readWithBackup(directory, FILE, KNOWLEDGE.decode)
+      .then(
+        (stored) => {
+          for (const each of stored ?? []) this.add(...each);
+        },
+        (reason: unknown) =>
+          logger.log("warn", "Cannot read the revoked grants. Fetching them again.", { reason }),
+      )
+      .then(() => {
+        this.#isLoaded = true;
+      });
     scope.defer(
       bus.handle(SHARE, (_from, body) => {
         for (const each of KNOWLEDGE.decode(body)) this.add(...each);
@@ -84,6 +91,11 @@ export class Revocations {
     return new Set([...this.#known.values()].flatMap(({ grants }) => grants));
   }
 
+  /** The holders of the revoked grants. Null until the file has been read. */
+  get people(): readonly RevokedPerson[] | null {
+    return this.#isLoaded ? [...this.#known.values()].flatMap(({ people = [] }) => people) : null;
+  }
+
   has(grantId: string): boolean {
     return this.#known.values().some(({ grants }) => grants.includes(grantId));
   }
@@ -95,12 +107,17 @@ export class Revocations {
 
   /** Adds what a key has signed. If not all grants fit, its time stays as it is, so the site does not report the revocations as received. */
   add(keyId: string, added: Signed): void {
-    const { grants: before = [], signedMs: beforeMs = 0 } = this.#known.get(keyId) ?? {};
-    const all = [...new Set([...before, ...added.grants])];
-    const signedMs = all.length > GRANTS_MAX ? beforeMs : Math.max(beforeMs, added.signedMs);
-    const signers = [
-      ...new Map(this.#known).set(keyId, { grants: all.slice(0, GRANTS_MAX).sort(), signedMs }),
-    ];
+    const before = this.#known.get(keyId) ?? { grants: [], signedMs: 0 };
+    const grants = [...new Set([...before.grants, ...added.grants])];
+    const people = mergePeople(before.people ?? [], added.people ?? []);
+    const isFull = Math.max(grants.length, people.length) > GRANTS_MAX;
+    const kept = people.slice(0, GRANTS_MAX).sort((one, other) => (one.grant < other.grant ? -1 : 1));
+    const signed = {
+      grants: grants.slice(0, GRANTS_MAX).sort(),
+      ...(kept.length > 0 && { people: kept }),
+      signedMs: isFull ? before.signedMs : Math.max(before.signedMs, added.signedMs),
+    };
+    const signers = [...new Map(this.#known).set(keyId, signed)];
     signers.sort(
       ([oneId, one], [otherId, other]) => other.signedMs - one.signedMs || (oneId < otherId ? -1 : 1),
     );
@@ -140,4 +157,12 @@ export class Revocations {
       return RETRY_MS;
     }
   }
+}
+
+/** Keeps one entry for each grant, and the earlier ones first. If two differ, the admin's wins, so that all boxes come to agree. */
+function mergePeople(before: readonly RevokedPerson[], added: readonly RevokedPerson[]): RevokedPerson[] {
+  const people = new Map(before.map((person) => [person.grant, person]));
+  for (const person of added)
+    if (person.isAdmin || !people.has(person.grant)) people.set(person.grant, person);
+  return [...people.values()];
 }

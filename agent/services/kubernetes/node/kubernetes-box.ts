@@ -24,7 +24,7 @@ import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
 import { groupOf, KubernetesAuthority } from "../authority.ts";
 import { bridgeAddressOf, PORTS, PROGRAM_ADDONS, reservedPorts } from "../box-layout.ts";
-import type { BoxPlace, BoxSpec } from "../box-spec.ts";
+import type { BoxPlace, BoxSpec, RevokedPerson } from "../box-spec.ts";
 import { callHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";
@@ -43,6 +43,7 @@ import {
 import { AddressChoice, HostNetwork } from "./host-network.ts";
 import { ImageShare } from "./image-share.ts";
 import type { KubeClient } from "./kube-client.ts";
+import { KubeconfigCheck } from "./kubeconfig-check.ts";
 import { findListeningPorts } from "./listening-ports.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { MetricsExport, type MetricsSources } from "./metrics-export.ts";
@@ -82,6 +83,8 @@ interface KubernetesBoxOptions extends Context, MetricsSources {
   readonly failover: Pick<Failover, "lease" | "takeovers" | "renewSoon">;
   /** Adds a listener for SQL that requires TLS and an access token. */
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
+  /** See `FleetService.revokedPeople`. */
+  readonly revokedPeople: () => readonly RevokedPerson[] | null;
   /** Announces `NAME.local` by multicast DNS. */
   readonly announceName: (name: string) => void;
   /** True while an update keeps pods off this box, and null until that is known. */
@@ -130,6 +133,7 @@ export class KubernetesBox implements Service {
   readonly #members: ObjectMirror<true>;
   readonly #images: ImageShare;
   readonly #metrics: MetricsExport;
+  readonly #kubeconfigs: KubeconfigCheck;
   readonly #volumes: Volumes;
   readonly #rounds: Task;
   /** The bridge addresses that have an SQL listener. Old listeners are never closed, but the address changes only if the box rejoins. */
@@ -177,6 +181,7 @@ export class KubernetesBox implements Service {
     });
     this.#images = new ImageShare(loop);
     this.#metrics = new MetricsExport(loop);
+    this.#kubeconfigs = new KubeconfigCheck(loop);
     scope.defer(options.bus.onPeer(onChange));
     scope.defer(() => this.#local?.client.close());
     onChange();
@@ -495,6 +500,7 @@ export class KubernetesBox implements Service {
       datastore,
       nameservers: settings.dnsForwarders.length > 0 ? settings.dnsForwarders : hostNetwork.nameservers,
       hasAuditLog: settings.kubernetesAudit === "on",
+      revokedPeople: this.#options.revokedPeople() ?? [],
       hosts: settings.dnsHosts,
       apiNames: settings.kubernetesNames,
       addons: PROGRAM_ADDONS.filter((name) => addons.includes(name)),
@@ -506,6 +512,7 @@ export class KubernetesBox implements Service {
       restores: this.#restores,
       others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
     };
+    reconciler.ensure("check kubeconfigs", spec.certificates, () => this.#kubeconfigs.serve(spec));
     const isRouted = spec.others.every((box) => hostNetwork.hasRouteTo(spec.ranges, box));
     const repeatMs = isRouted ? REAPPLY_MS : REROUTE_MS;
     const applied = reconciler.ensure("start Kubernetes", spec, () => callHost("apply", spec), repeatMs);
