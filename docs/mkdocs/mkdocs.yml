@@ -74,6 +74,7 @@ nav:
       - Security:
           - Security: security.md
           - Keys and secrets: keys.md
+          - Theft: theft.md
   - Reference:
       - Interfaces:
           - Commands: reference/commands.md
