@@ -133,6 +133,7 @@ const FOLDERS = {
     folders: [
       "services/grpc",
       "core/config/setting-kind.ts",
+      "core/security/access-tokens.ts",
       "core/tls",
       "core/membership",
       "core/status",
