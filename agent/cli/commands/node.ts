@@ -16,6 +16,7 @@ import {
 import { confirmNewKey, followNewKey, YES_FLAG } from "../confirm.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
+import { salvageCommand } from "./salvage.ts";
 import { waitUntil } from "./status.ts";
 
 const COLUMNS = [
@@ -186,10 +187,23 @@ const remove: Command = {
   },
 };
 
+const dismiss: Command = {
+  name: "dismiss",
+  summary: "stop reporting that a box may have writes that the site lacks",
+  operands: "NODE",
+  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: { "trivet node dismiss shop-3": "after you have salvaged those writes, or have given them up" },
+  async run(args) {
+    const apis = apisForAdmin(args, await resolveClusterApis(args));
+    const response = await callAgent(apis, `/cluster/dismiss?node=${encodeURIComponent(args.operand)}`);
+    printResult(args, response, `The site has stopped reporting the writes of ${args.operand}.`);
+  },
+};
+
 export const nodeCommand: CommandGroup = {
   name: "node",
   summary: "list, inspect, restart or remove nodes, or transfer leadership",
-  subcommands: [list, show, restart, transfer, leave, remove],
+  subcommands: [list, show, restart, transfer, leave, remove, salvageCommand, dismiss],
 };
 
 function withWarning(text: string, { warning }: Readonly<Record<string, unknown>>): string {

@@ -209,6 +209,13 @@ export const PROBLEM_KINDS = {
     remedy: "Run `trivet recover` on that node to choose which data to keep.",
     deskRemedy: "Run `trivet --site SITE recover --node NAME` to choose which data to keep.",
   },
+  "writes-may-be-missing": {
+    severity: "warning",
+    remedy:
+      "Bring that box back, and run `trivet node salvage FILE` on it if it has more writes. If it is dead, add `--from DIR` to read its card. Then run `trivet node dismiss NAME`.",
+    deskRemedy:
+      "Have that box switched on, or its card sent to you. If it has more writes, run `trivet --site SITE node salvage FILE --node NAME`. Then run `trivet --site SITE node dismiss NAME`.",
+  },
   "a-backup-fails": {
     severity: "warning",
     summary: "has no recent backup",

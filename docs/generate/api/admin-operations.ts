@@ -9,7 +9,7 @@ import type { VolumeList } from "../../../agent/services/kubernetes/report.ts";
 import type { LogBatch } from "../../../agent/services/logs/site-logs.ts";
 import type { RunningAgent } from "../../../agent/services/maintenance.ts";
 import { LONG_TIMEOUT } from "./data-operations.ts";
-import { ERROR, json, type Operation, PRETTY } from "./operation.ts";
+import { bytes, ERROR, json, type Operation, PRETTY } from "./operation.ts";
 import { PROBLEM_FIELDS } from "./report-schema.ts";
 import {
   alwaysTrue,
@@ -294,6 +294,24 @@ export const CLUSTER_OPERATIONS: readonly Operation[] = [
     },
     required: ["node"],
     response: json(shape("", { removed: shape("The removed node.", NODE_NAME), warning: WARNING })),
+  },
+  {
+    route: "GET /cluster/salvage",
+    role: "local",
+    id: "salvage",
+    description:
+      "Downloads the tables of the replica that this node has last set aside, with all writes in its log. It fails with `not-found` if there is none.",
+    response: { "application/vnd.sqlite3": bytes("A SQLite file.") },
+  },
+  {
+    route: "POST /cluster/dismiss",
+    role: "local",
+    id: "dismiss",
+    description:
+      "Ends the problem `writes-may-be-missing` for a node. It fails with `not-found` if there is none.",
+    parameters: { node: NODE },
+    required: ["node"],
+    response: json(shape("", { dismissed: alwaysTrue("The problem has ended.") })),
   },
   {
     route: "GET /cluster/recover",

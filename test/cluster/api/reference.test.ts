@@ -277,6 +277,9 @@ t.test("membership, and a key rotation", async (t) => {
   // A recovery is refused for 30 seconds after the start, so recover.test.ts checks the responses of a real one.
   await call("GET /cluster/recover", { status: 409 });
   await call("POST /cluster/recover", { status: 409 });
+  // damage.test.ts checks the responses after a real loss.
+  await call("GET /cluster/salvage", { status: 404 });
+  await call("POST /cluster/dismiss?node=n1", { status: 404 });
   await n1.kill();
   await n2.untilStatus(
     "n1 is down, and n2 has run long enough to remove it",

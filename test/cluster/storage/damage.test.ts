@@ -1,11 +1,14 @@
 import assert from "node:assert/strict";
 import { copyFile, cp, mkdir, readdir, readFile, rm, stat, writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
+import { DatabaseSync } from "node:sqlite";
 import sqlite from "node-sqlite3-wasm";
 import { t } from "tap";
 import { PageSums, pageSum } from "../../../agent/core/store/engine/page-sums.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { operate } from "../../harness/key-cluster.ts";
 import { ownProblems, problemsIn } from "../../harness/problems.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import { loseLastBatches } from "../../harness/store/lose-batches.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -180,6 +183,19 @@ t.test("damaged data is repaired automatically", async (t) => {
         behind.start();
         await cluster.untilLed();
         await write(behind, 1);
+        /** Runs `trivet node salvage`, and returns the number of rows in its file. */
+        const salvage = async (name: string, ...flags: readonly string[]) => {
+          const path = join(cluster.directory, name);
+          t.match(await runTrivet(["node", "salvage", path, ...flags]), { code: 0 });
+          using database = new DatabaseSync(path, { readOnly: true });
+          return database.prepare("SELECT count(*) AS count FROM kept").get()?.count;
+        };
+        if (kept === "others") {
+          t.equal(await salvage("card.db", "--from", holder.directory), held, "a dead box's card has all");
+          await behind.untilStatus("says that writes may be missing", ({ problems }) =>
+            problemsIn(problems).includes(`may be missing. Only ${holder.name} can tell`),
+          );
+        }
         holder.start();
         await holder.untilStatus("reports the problem", (status) =>
           ownProblems(status).some((problem) =>
@@ -217,6 +233,15 @@ t.test("damaged data is repaired automatically", async (t) => {
           return answer.status === 200 ? answer : null;
         });
         if (kept === "own") lastId = held;
+        else {
+          await behind.untilStatus("still reports the loss", ({ problems }) =>
+            problemsIn(problems).includes(`${holder.name} has returned with writes that the site lacks`),
+          );
+          t.equal(await salvage("saved.db", ...holder.adminFlags), held, "so has the box that returned");
+          const again = ["node", "salvage", join(cluster.directory, "saved.db"), ...holder.adminFlags];
+          t.match(await runTrivet(again), { code: 1, stderr: /exists/ });
+          await operate(behind, "node", "dismiss", holder.name);
+        }
         await untilHealthy();
       },
     );

@@ -11,5 +11,7 @@ export const noControl: ClusterControl = {
   remove: none,
   recover: none,
   planRecovery: none,
+  dismiss: none,
+  salvage: none,
   keys: { current: none, rotate: none, createToken: none, tokens: { list: none, revoke: none } },
 };

@@ -163,6 +163,11 @@ export class SiteBox {
     world.at(awayMs, this.number, () => this.start());
   }
 
+  /** See `NodeData.remember`. */
+  remember(): () => void {
+    return this.#disk.data.remember();
+  }
+
   hang(ms: number): void {
     this.#site.log(this.number, `hangs for ${Math.round(ms)} ms`);
     if (this.#process !== null && !this.clock.isPaused) this.#silentSinceMs = this.#site.world.nowMs;
@@ -323,6 +328,14 @@ class SiteProcess implements MemberStorage {
 
   get status(): AgentStatus {
     return this.#membership.status();
+  }
+
+  get fullStatus(): AgentStatus {
+    return this.#membership.fullStatus();
+  }
+
+  dismiss(node: string): Promise<void> {
+    return this.#membership.dismiss(node);
   }
 
   get isOpen(): boolean {

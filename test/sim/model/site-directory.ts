@@ -21,6 +21,11 @@ type Kept = Pick<
   | "pruneQuarantine"
   | "quarantineDatabases"
   | "promiseTo"
+  | "isLogUnproven"
+  | "proveLog"
+  | "backUp"
+  | "awaited"
+  | "recordAwaited"
 >;
 
 const NEW = {
@@ -29,6 +34,7 @@ const NEW = {
   promisedTo: null,
   hasOtherMembers: false,
   rejoin: null,
+  awaited: [],
 } as const;
 
 /** A box's persistent state (`DataDirectory`), which outlives its processes. */
@@ -41,6 +47,7 @@ export class SiteDisk {
     readonly promisedTo: string | null;
     readonly hasOtherMembers: boolean;
     readonly rejoin: "emptying" | "empty" | "begun" | null;
+    readonly awaited: readonly string[];
   } = NEW;
 
   constructor(nodeId: string, onDiscard: () => void) {
@@ -63,6 +70,7 @@ export class SiteDirectory implements Kept {
   readonly damagedDatabases = null;
   readonly identity: { readonly nodeId: string };
   readonly epoch: number;
+  isLogUnproven: boolean;
   readonly #disk: SiteDisk;
   readonly #written: () => Promise<void>;
   #lastWrite: Promise<void> = Promise.resolve();
@@ -71,6 +79,8 @@ export class SiteDirectory implements Kept {
     this.#disk = disk;
     this.identity = { nodeId };
     this.epoch = epoch;
+    // A simulated box never stops cleanly.
+    this.isLogUnproven = epoch > 1;
     this.#written = written;
     const { clusterId, rejoin } = disk.record;
     // Clean up after a crash, as a real start does.
@@ -104,6 +114,23 @@ export class SiteDirectory implements Kept {
 
   get mayBeBlank(): boolean {
     return this.clusterId === null || this.#disk.record.rejoin === "empty";
+  }
+
+  get awaited(): readonly string[] {
+    return this.#disk.record.awaited;
+  }
+
+  recordAwaited(awaited: readonly string[]): Promise<void> {
+    return this.#write({ awaited });
+  }
+
+  proveLog(): void {
+    this.isLogUnproven = false;
+  }
+
+  async backUp(): Promise<string> {
+    await this.#write({});
+    return "elsewhere";
   }
 
   async quarantineDatabases(): Promise<string> {

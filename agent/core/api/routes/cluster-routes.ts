@@ -1,3 +1,4 @@
+import { Budget } from "../../../platform/limits/budget.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Departure } from "../../membership/controller/leave.ts";
 import {
@@ -7,7 +8,8 @@ import {
   type RecoveryPlan,
 } from "../../membership/lifecycle/recovery.ts";
 import { type AccessTokens, type Maker, ROLES } from "../../security/access-tokens.ts";
-import { json } from "../http/api-response.ts";
+import { JSON_HEADERS, json } from "../http/api-response.ts";
+import type { QueryString } from "../http/query-string.ts";
 import type { Router } from "../http/router.ts";
 import { parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
@@ -28,6 +30,10 @@ export interface ClusterControl {
   recover(kept: History | null): Promise<Recovered>;
   /** Resolves with what `recover` would give up, and changes nothing. */
   planRecovery(kept: History | null): Promise<RecoveryPlan>;
+  /** Ends the report that a node may have writes that the site lacks. */
+  dismiss(node: string): Promise<void>;
+  /** Writes the tables of the replica that this node has set aside to a SQLite file. */
+  salvage(path: string): Promise<void>;
   readonly keys: KeyControl;
 }
 
@@ -61,6 +67,7 @@ export interface ClusterRoutesOptions {
 
 export function addClusterRoutes(router: Router, api: RouteContext & ClusterRoutesOptions): void {
   addMembershipRoutes(router, api);
+  addSalvageRoutes(router, api);
   addKeyRoutes(router, api.control.keys);
   if (api.access !== undefined) addAccessRoutes(router, api.access);
 }
@@ -77,12 +84,7 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
     return json({ leads: true });
   });
   router.route("/cluster/remove", local, async ({ parameters }) => {
-    const node = parameters.text("node");
-    if (!node)
-      throw new TrivetError(
-        "bad-parameter",
-        "Specify the node by name or id, for example /cluster/remove?node=shop-3",
-      );
+    const node = parseNode(parameters, "/cluster/remove");
     const { nodeId: id, name, warning } = await control.remove(node, { isStolen: parameters.flag("stolen") });
     return json({ removed: { id, name }, warning });
   });
@@ -96,6 +98,39 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
     const { clusterId, backup } = await control.recover(kept);
     return json({ recovered: { cluster: clusterId, backup } });
   });
+}
+
+function addSalvageRoutes(router: Router, { control, scratch }: RouteContext & ClusterRoutesOptions): void {
+  // Each run opens a second store, and a small box has room for only one.
+  const runs = new Budget({ requestsMax: 1, bytesMax: 0 });
+  router.route("/cluster/salvage", { GET: "local" }, async ({ incoming, outgoing }) => {
+    // A replay of the log can take longer than the socket's idle timeout.
+    incoming.socket.setTimeout(0);
+    const path = await scratch.nextPath();
+    await runs.run(() => control.salvage(path));
+    const file = await scratch.take(path);
+    const { size } = await file.stat();
+    const body = file.createReadStream();
+    // Close the file when the response ends, even if nothing was read.
+    if (outgoing.destroyed) body.destroy();
+    outgoing.on("close", () => body.destroy());
+    const headers = {
+      ...JSON_HEADERS,
+      "content-type": "application/vnd.sqlite3",
+      "content-length": `${size}`,
+    };
+    return { status: 200, headers, body, generatedBytes: size };
+  });
+  router.route("/cluster/dismiss", { POST: "local" }, async ({ parameters }) => {
+    await control.dismiss(parseNode(parameters, "/cluster/dismiss"));
+    return json({ dismissed: true });
+  });
+}
+
+function parseNode(parameters: QueryString, path: string): string {
+  const node = parameters.text("node");
+  if (node) return node;
+  throw new TrivetError("bad-parameter", `Specify the node by name or id, for example ${path}?node=shop-3`);
 }
 
 /** Keys and tokens grant access to the cluster, so they require the admin role. */

@@ -1,7 +1,7 @@
 import { join } from "node:path";
 import { Semaphore } from "../../../platform/async/semaphore.ts";
 import type { Clock } from "../../../platform/clock.ts";
-import type { Directory } from "../../../platform/files/directory.ts";
+import { type Directory, unlessSystemError } from "../../../platform/files/directory.ts";
 import { type Random, randomHex } from "../../../platform/random.ts";
 import type { TrivetError } from "../../../platform/trivet-error.ts";
 import { EPOCHS, epochAfter, isNewerEpoch } from "../../bus/presence.ts";
@@ -78,6 +78,7 @@ export class DataDirectory {
   /** True if nothing has been quarantined since the last call of `pruneQuarantine`. */
   #isQuarantinePruned = false;
   #isRetired = false;
+  #isLogUnproven = false;
 
   private constructor(root: Directory, raft: Directory, key: Identity, lock: InstanceLock, node: NodeRecord) {
     this.path = root.path;
@@ -107,6 +108,7 @@ export class DataDirectory {
       const record = beginEpoch(known, identity.nodeId, random, clock.wallMs());
       const data = new DataDirectory(directory, raft, identity, lock, record);
       data.#lostLog = lostLog;
+      data.#isLogUnproven = known?.isUnproven === true;
       data.#damagedDatabases = await readDamageNote(directory, DATABASES_DAMAGED);
       data.#diverged = await findDiverged(directory.path);
       await writeNodeRecord(directory, record);
@@ -129,6 +131,23 @@ export class DataDirectory {
   /** Set if the databases were found to be corrupt while in use. The next attempt to open them trusts this and skips its own check. */
   get damagedDatabases(): TrivetError | null {
     return this.#damagedDatabases;
+  }
+
+  /** True if the disk may have forgotten its last writes in an unclean stop, and nobody has ruled out a loss since; see `AbsenceRecord`. */
+  get isLogUnproven(): boolean {
+    return this.#isLogUnproven;
+  }
+
+  proveLog(): void {
+    this.#isLogUnproven = false;
+  }
+
+  get awaited(): readonly string[] {
+    return this.#record.awaited ?? [];
+  }
+
+  recordAwaited(awaited: readonly string[]): Promise<void> {
+    return this.#write({ awaited });
   }
 
   get memberId(): string {
@@ -251,10 +270,11 @@ export class DataDirectory {
 
   /**
    * Durably copies the log and the databases, which must be closed, into quarantine. Resolves with the path of the copy. Rejects with
-   * `no-backup-space` if they are larger than `freeBytes`.
+   * `no-backup-space` if they are larger than `freeBytes`. `isKept` is as in `Renewal`.
    */
-  async backUp(freeBytes: number): Promise<string> {
-    return copyToQuarantine(this.path, await this.#newSlot(), [...LOG_DATA, ...DATABASE_DATA], freeBytes);
+  async backUp(freeBytes: number, isKept = false): Promise<string> {
+    const names = [...LOG_DATA, ...DATABASE_DATA];
+    return copyToQuarantine(this.path, await this.#newSlot(), names, freeBytes, isKept);
   }
 
   /** Call this once the new incarnation has a durable log, before it sends any message. */
@@ -318,6 +338,8 @@ export class DataDirectory {
   async close(): Promise<void> {
     // A service may have written its keys again while the agent was stopping.
     if (this.#isRetired) await eraseKeys(this.path);
+    // If this write fails, the next start merely treats the stop as a crash.
+    else if (!this.#isLogUnproven) await unlessSystemError(this.#write({ isUnproven: false }));
     await this.#lock.release();
   }
 
@@ -380,6 +402,7 @@ function beginEpoch(known: NodeRecord | null, nodeId: string, random: Random, wa
     isRecovering: false,
     ...known,
     epoch,
+    isUnproven: true,
   };
 }
 

@@ -1,6 +1,7 @@
 import {
   bool,
   int,
+  list,
   literal,
   nullable,
   object,
@@ -44,6 +45,10 @@ export interface NodeRecord {
   readonly isRecovering: boolean;
   /** Set while this incarnation is replacing one whose log was damaged. */
   readonly rejoin: RejoinRecord | null;
+  /** True from each start until a clean stop with a proven log; see `AbsenceRecord`. Earlier releases omit it. */
+  readonly isUnproven?: boolean;
+  /** The members that may have writes that the site lacks, as far as this node knows. */
+  readonly awaited?: readonly string[];
 }
 
 export interface RejoinRecord {
@@ -77,6 +82,8 @@ const NODE_RECORD = checksummedJson(
     rejoin: nullable(
       object<RejoinRecord>({ slot: int, stage: literal(REJOIN_STAGES), isKept: optional(bool) }),
     ),
+    isUnproven: optional(bool),
+    awaited: optional(list(text)),
   }),
 );
 

@@ -97,16 +97,17 @@ async function move(from: string, to: string): Promise<void> {
 
 /**
  * Durably copies the existing files among `names` to an unused slot, and resolves with its path. Rejects with `no-backup-space` if they are
- * larger than `freeBytes`. A failed call leaves no partial copy.
+ * larger than `freeBytes`. A failed call leaves no partial copy. `isKept` is as for `moveToQuarantine`.
  */
 export async function copyToQuarantine(
   dataPath: string,
   slot: number,
   names: readonly string[],
   freeBytes: number,
+  isKept = false,
 ): Promise<string> {
   const parent = join(dataPath, QUARANTINE);
-  const path = join(parent, String(slot));
+  const path = join(parent, `${slot}${isKept ? LEFT : ""}`);
   // Copy into a temporary directory first, so that a partial copy is never mistaken for a complete one.
   const partial = join(parent, PARTIAL);
   const sizes = await Promise.all(names.map((name) => sizeOnDisk(join(dataPath, name))));
@@ -161,6 +162,13 @@ export async function findDiverged(dataPath: string): Promise<DivergedReplica | 
     if (marker !== null) return { path, keptWallMs: marker.mtimeMs };
   }
   return null;
+}
+
+/** Resolves with the path of the newest slot that is never pruned, or null. */
+export async function findKept(dataPath: string): Promise<string | null> {
+  const kept = (await listSlots(dataPath)).filter((name) => name.endsWith(LEFT));
+  const [newest] = kept.sort((a, b) => Number.parseInt(b, 10) - Number.parseInt(a, 10));
+  return newest === undefined ? null : join(dataPath, QUARANTINE, newest);
 }
 
 function noBackupSpace(lackBytes: number): TrivetError {

@@ -21,8 +21,11 @@ import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { type Departure, removeNode, untilReleased, warnOfDeparture } from "../controller/leave.ts";
 import { takeLead } from "../controller/membership-controller.ts";
 import type { Damage } from "../data/open-storage.ts";
+import { findKept } from "../data/quarantine.ts";
+import { salvageReplica } from "../data/salvage.ts";
 import { allMembers, findIncarnations } from "../member-sets.ts";
 import { buildPresence } from "../presence.ts";
+import { ABSENCES, AbsenceWatch } from "./absence-watch.ts";
 import type { Member } from "./member.ts";
 import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
 import { type History, type Recovered, Recovery, type RecoveryPlan } from "./recovery.ts";
@@ -36,6 +39,9 @@ const DISCOVERY_MS = 10_000;
 /** The longest that the removal of a stolen node waits for this node to start ignoring it. Only a slow disk causes a wait. */
 const SILENCE_MS_MAX = 5_000;
 const SILENCE_POLL_MS = 50;
+
+const SALVAGE_FIRST =
+  "Its card may have acknowledged writes that the site lacks. Before you destroy it, run `trivet node salvage FILE --from DIR` on its data directory.";
 
 interface MembershipOptions extends NodeLifecycleOptions {
   readonly node: Pick<AgentStatus["node"], "name" | "broker"> & { readonly version: string };
@@ -63,6 +69,7 @@ export class Membership {
   readonly #options: MembershipOptions;
   readonly #lifecycle: NodeLifecycle;
   readonly #recovery: Recovery;
+  readonly #absences: AbsenceWatch;
   readonly #waiters: Waiters;
   /** When each other cluster with the same name was first seen, by cluster ID; see `warnOfOtherClusters`. */
   readonly #otherClustersMs = new Map<string, number | null>();
@@ -78,11 +85,19 @@ export class Membership {
     this.#waiters = new Waiters(clock);
     scope.defer(() => this.#waiters.fail(stopping()));
     this.#objects = clusterObjects(this.datastore, clock);
-    this.#lifecycle = new NodeLifecycle(options, () => {
+    const ignoresLeader = (nodeId: string): boolean => this.#absences.mustIgnore(nodeId);
+    this.#lifecycle = new NodeLifecycle({ ...options, ignoresLeader }, () => {
       this.#waiters.changed();
       this.#announce();
     });
     this.#recovery = new Recovery({ ...options, lifecycle: this.#lifecycle });
+    this.#absences = new AbsenceWatch({
+      ...options,
+      lifecycle: this.#lifecycle,
+      objects: this.#objects,
+      wallMs: () => this.clusterClock.wallMs(),
+    });
+    options.services.add(ABSENCES, this.#absences);
     const { clusterName: cluster, data } = options;
     this.keys = new KeyManager({
       ...options,
@@ -188,7 +203,28 @@ export class Membership {
     const ownNodeId = data.identity.nodeId;
     const cluster = { nodes, peers: bus.peers(), ownNodeId, silence: isStolen ? silence : null };
     const { nodeId, name } = await removeNode(node, cluster);
-    return { nodeId, name, warning: this.#warnOfDeparture(nodeId) };
+    const doubts = await this.#absences.dismiss(nodeId);
+    const warnings = [doubts.length > 0 && SALVAGE_FIRST, this.#warnOfDeparture(nodeId)];
+    return { nodeId, name, warning: warnings.filter(Boolean).join(" ") || null };
+  }
+
+  /** Ends the report that `node` may have writes that the site lacks. Rejects with `not-found`, and like `ObjectsService`. */
+  async dismiss(node: string): Promise<void> {
+    if ((await this.#absences.dismiss(node)).length > 0) return;
+    const message = `The site misses no writes of a node named ${JSON.stringify(node)}. See \`trivet status\`.`;
+    throw new TrivetError("not-found", message);
+  }
+
+  /** Writes the tables of the replica that this node has last set aside to `path`. Rejects like `salvageReplica`. */
+  async salvage(path: string): Promise<void> {
+    const { data, diskWatch, clock, logger } = this.#options;
+    const from = await findKept(data.path);
+    if (from === null)
+      throw new TrivetError(
+        "not-found",
+        "This node has set no data aside. Ask the box that `trivet status` names.",
+      );
+    await salvageReplica({ from, to: path, leaveBytes: diskWatch.watermarkBytes, clock, logger });
   }
 
   /**

@@ -65,6 +65,7 @@ type SharedOptions = Pick<
   | "diskWatch"
   | "isClockSynchronized"
   | "keys"
+  | "ignoresLeader"
 >;
 
 export interface NodeLifecycleOptions extends SharedOptions, Context {

@@ -5,7 +5,7 @@ import type { ConfigurationTarget } from "../../raft/configuration-change.ts";
 import type { RaftOptions, RestoredSnapshot } from "../../raft/core.ts";
 import { LostEntries } from "../../raft/follower.ts";
 import type { ChangeRefusal, ProposeResult } from "../../raft/leader.ts";
-import type { Message } from "../../raft/messages.ts";
+import { isFromLeader, type Message } from "../../raft/messages.ts";
 import type { Timing } from "../../raft/pace.ts";
 import { votersOf } from "../../raft/quorum.ts";
 import { Raft } from "../../raft/raft.ts";
@@ -51,6 +51,8 @@ export interface ConsensusOptions extends Context {
   /** Returns the reason why entries must wait for space, or null if they may be written. */
   readonly entryRefusal: () => string | null;
   readonly transport: Transport;
+  /** Returns true while the messages of a leader on this node must be dropped. To Raft, that is just a lossy network. */
+  readonly ignoresLeader?: (nodeId: string) => boolean;
   /** Called after each step, which processes a batch of inputs. The first step reports everything as changed. */
   readonly onProgress: (changes: StepChanges) => void;
   /** Called when the leader says that this member needs a snapshot. Repeats until the member has one. */
@@ -206,6 +208,7 @@ export class Consensus {
       const message = decodeMessage(body, fromNode, this.#nodeId);
       // Ignore messages addressed to an earlier incarnation of this node.
       if (message.to !== this.#raft.id) return;
+      if (isFromLeader(message) && this.#options.ignoresLeader?.(fromNode)) return;
       this.#input(() => this.#raft.step(message));
     } catch (error) {
       const { logger } = this.#options;

@@ -30,7 +30,7 @@ export interface ReplicaOptions
   extends Context,
     Pick<
       ConsensusOptions,
-      "clusterId" | "memberId" | "timing" | "raftLimits" | "isFounder" | "log" | "transport"
+      "clusterId" | "memberId" | "timing" | "raftLimits" | "isFounder" | "log" | "transport" | "ignoresLeader"
     > {
   readonly recovered: StartupLog;
   /** Returns an external reason why the log must not accept entries now, or null. */
