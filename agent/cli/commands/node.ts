@@ -165,6 +165,10 @@ const remove: Command = {
       name: "stolen",
       doc: "also replace the cluster key and the CA; for a box that is stolen, lost or compromised, even if it is still running",
     },
+    {
+      name: "force",
+      doc: "do not search for the box; for a dead one whose address another machine has taken",
+    },
     YES_FLAG,
     JSON_FLAG,
     DATA_FLAG,
@@ -177,7 +181,7 @@ const remove: Command = {
     if (isStolen) await confirmNewKey(apis, args);
     const response = await callAgent(
       apis,
-      `/cluster/remove?node=${encodeURIComponent(node)}${isStolen ? "&stolen" : ""}`,
+      `/cluster/remove?node=${encodeURIComponent(node)}${isStolen ? "&stolen" : ""}${args.has("force") ? "&force" : ""}`,
     );
     const advice = isStolen ? `${await followNewKey(args)}\n${IF_STOLEN}` : `\n${IF_KEPT}`;
     const { id, name } = Object(response["removed"]);

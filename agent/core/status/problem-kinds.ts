@@ -214,7 +214,7 @@ export const PROBLEM_KINDS = {
     remedy:
       "Bring that box back, and run `trivet node salvage FILE` on it if it has more writes. If it is dead, add `--from DIR` to read its card. Then run `trivet node dismiss NAME`.",
     deskRemedy:
-      "Have that box switched on, or its card sent to you. If it has more writes, run `trivet --site SITE node salvage FILE --node NAME`. Then run `trivet --site SITE node dismiss NAME`.",
+      "Have the box switched on, or its card sent to you. If it has more writes, run `trivet --site SITE node salvage FILE --node NAME`. Then run `trivet --site SITE node dismiss NAME`.",
   },
   "a-backup-fails": {
     severity: "warning",
@@ -303,6 +303,12 @@ export const PROBLEM_KINDS = {
       "It may have data that is in no backup. Run `trivet volume use COPY` or `trivet volume remove COPY`.",
     deskRemedy:
       "It may have data that is in no backup. Run `trivet --site SITE volume use COPY` or `trivet --site SITE volume remove COPY`.",
+  },
+  "a-removed-box-keeps-a-volume": {
+    severity: "warning",
+    remedy:
+      "That copy may have data that is in no backup. Copy what you need from the box, and switch it off.",
+    deskRemedy: "That copy may have data that is in no backup. Have the box switched off, and sent to you.",
   },
   "an-add-on-is-disabled": {
     severity: "notice",

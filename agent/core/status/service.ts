@@ -24,6 +24,8 @@ export interface Service {
   onStatus?(status: AgentStatus): void;
   /** Wraps this node's departure from the cluster. The service must either call `leave`, or reject to prevent the departure. */
   leaveWith?(leave: () => Promise<void>): Promise<void>;
+  /** Looks for the box of an unreachable node, before its removal. Resolves within 10 s, with a clause that says how it shows, or null. */
+  lookFor?(nodeId: string): Promise<string | null>;
   /**
    * Resolves with the etcd keys that a restore must leave as they are, because they describe something that it does not rewind. One that
    * ends with a slash stands for all keys with that prefix.
@@ -104,6 +106,11 @@ export class Services {
   leaveWith(leave: () => Promise<void>): Promise<void> {
     const wrap = (inner: typeof leave, service: Service) => () => service.leaveWith?.(inner) ?? inner();
     return this.#all.reduce(wrap, leave)();
+  }
+
+  async lookFor(nodeId: string): Promise<string | null> {
+    const signs = await Promise.all(this.#all.map((service) => service.lookFor?.(nodeId)));
+    return signs.find(Boolean) ?? null;
   }
 
   async keptKeys(): Promise<readonly string[]> {

@@ -11,7 +11,7 @@ import type { Context } from "../../platform/async/context.ts";
 import type { Timeout } from "../../platform/async/scope.ts";
 import { pauseAtMost } from "../../platform/clock.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import { hasAddress } from "./address-probe.ts";
+import { findAddressOwner, hasAddress } from "./address-probe.ts";
 import {
   FAILOVER_STATUS,
   type FailoverStatus,
@@ -203,6 +203,19 @@ export class Failover implements Service {
     if (leader === null && address && !hasAddress(address)) this.#grace.start(clock.nowMs());
     this.#grace.note(leader?.nodeId ?? null, electionTimeoutMs, clock.nowMs());
     if (!this.#nextRound.isSet && this.#isDetector(status)) this.#detect(new FailureDetector(probeKubelet));
+  }
+
+  /** Pods outlive their agent, and a firewall or a bad route may hide a box. But its kernel still responds to ARP. */
+  async lookFor(nodeId: string): Promise<string | null> {
+    const { bus, clock } = this.#options;
+    const address = this.#allRecords.get(nodeId)?.record.kubelet;
+    if (!address || hasAddress(address)) return null;
+    // The box's successor may have got the same address.
+    const isTaken = [...this.#allRecords].some(
+      ([other, { record }]) => record.kubelet === address && bus.peers().get(other)?.up,
+    );
+    const owner = isTaken ? null : await findAddressOwner(address, clock);
+    return owner && `a machine responds at its address ${address} (${owner})`;
   }
 
   /** Renews the lease early. Call this when `LocalPods.spared` changes, because the fence receives that list only with a renewal. */

@@ -287,10 +287,12 @@ export const CLUSTER_OPERATIONS: readonly Operation[] = [
     route: "POST /cluster/remove",
     role: "local",
     id: "removeNode",
-    description: "Removes a node that is permanently lost.",
+    description:
+      "Removes a node that is permanently lost. It fails with `node-alive` if any box can find that node.",
     parameters: {
       node: NODE,
       stolen: boolean("Also changes the cluster key. The node may then still be reachable."),
+      force: boolean("Does not search for the node's box from the other boxes, or at its last address."),
     },
     required: ["node"],
     response: json(shape("", { removed: shape("The removed node.", NODE_NAME), warning: WARNING })),

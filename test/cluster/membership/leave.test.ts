@@ -4,9 +4,11 @@ import { t } from "tap";
 import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { areSettled } from "../../harness/are-settled.ts";
-import { untilOneKey } from "../../harness/key-cluster.ts";
+import { operate, untilOneKey } from "../../harness/key-cluster.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { problemsIn } from "../../harness/problems.ts";
+import { SiteBroker } from "../../harness/site-broker.ts";
+import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const WAIT_MS = 2 * DEADLINE_MS;
@@ -102,5 +104,35 @@ t.test("the last box that may vote does not leave", async (t) => {
     await other.administer("/cluster/leave"),
     { status: 200, left: true },
     "a node without a vote can leave",
+  );
+});
+
+t.test("a box that only another box can reach is not removed", async (t) => {
+  const [common, left, right] = [await SiteBroker.open(), await SiteBroker.open(), await SiteBroker.open()];
+  const routes = [[left], [left, right], [right]];
+  const flagsOf = (_: string, nth: number) =>
+    [common, ...(routes[nth] ?? [])].flatMap(({ url }) => ["--peer", url]);
+  t.teardown(() => Promise.all([common.close(), left.close(), right.close()]));
+  const cluster = await TestCluster.start(3, flagsOf, { hasBrokers: false });
+  t.teardown(() => cluster.end());
+  const [first, second, third] = cluster.agents;
+  if (!first || !second || !third) throw new Error("three agents");
+  await untilMembers(first, cluster.agents);
+  await until("n2 leads", WAIT_MS, async () =>
+    (await second.administer("/cluster/lead")).status === 200 ? true : null,
+  );
+  await common.close();
+  await first.untilStatus(
+    "it cannot reach n3, and has run long enough to remove it",
+    ({ node, members }) => node.uptimeMs > 10_000 && members.some(({ reachable }) => !reachable),
+  );
+  await t.rejects(operate(first, "node", "remove", "n3"), /only be cut off: n2 is in contact with its agent/);
+  t.match(await operate(first, "node", "remove", "n3", "--force"), /^Removed n3/);
+  // These are the signs on which a removed box stops its pods, and on which the site reports its volumes.
+  const { node } = await third.untilStatus("it knows", ({ problems }) =>
+    problems.some(({ id }) => id === "a-node-was-removed"),
+  );
+  await second.untilStatus("it hears the removed box", ({ problems }) =>
+    problemsIn(problems).includes(`Ignoring messages from ${node.id.slice(0, 8)}`),
   );
 });

@@ -54,7 +54,7 @@ t.test("PostgreSQL's volume survives its box", async (t) => {
       /^books\S+ +shop-2 .* in use$/m,
       "until then, the volume waits for its box",
     );
-    await desk("node remove shop-2 --yes");
+    await office.until("--site 0421 node remove shop-2 --yes", /Removed/);
     const startMs = performance.now();
     await untilReady(one, "books", (box) => box !== "shop-2");
     t.comment(`PostgreSQL was ready after ${Math.round((performance.now() - startMs) / 1_000)} s.`);

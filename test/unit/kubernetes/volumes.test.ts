@@ -5,10 +5,15 @@ import {
   parseClaimPolicy,
 } from "../../../agent/services/kubernetes/node/volumes/claim-policy.ts";
 import {
+  copiesLeft,
   findLastBackup,
   groupVolumes,
   sourceIn,
 } from "../../../agent/services/kubernetes/node/volumes/replacement.ts";
+import {
+  findLeftCopies,
+  findReasonToStay,
+} from "../../../agent/services/kubernetes/node/volumes/volume-report.ts";
 
 t.test("parseClaimPolicy() falls back to the default of an invalid annotation, and says so", async (t) => {
   const defaults = {
@@ -84,3 +89,55 @@ t.test("a claim's annotations do not weaken the backups of the pod's other claim
   t.match(combine({}, { "trivet/backup-pause": "1s" }), { pauseMsMax: 1_000 });
   t.match(combine({}, { "trivet/backup-pause": "1m" }), { pauseMsMax: 60_000 });
 });
+
+const VOLUME = {
+  name: "pvc-1",
+  copy: "pvc-1",
+  claim: "shop/data",
+  nodeId: "removed",
+  origin: null,
+  isDue: false,
+  createdMs: 0,
+  restoreAfterMs: null,
+};
+
+t.test(
+  "the copy on a removed box is reported while that box runs, also after further restores",
+  async (t) => {
+    const move = (volume, nodeId: string, copy: string) => {
+      const origin = { source: { kind: "empty" }, atMs: 0, left: copiesLeft(volume, nodeId) };
+      return { ...volume, nodeId, copy, origin };
+    };
+    const report = (volume, heard: readonly string[]) => {
+      const view = { roster: { boxes: { one: {}, two: {} } }, volumes: [volume] } as never;
+      return findLeftCopies(view, heard).map(({ text }) => text);
+    };
+    const expected = [
+      "The removed box removed is running, and keeps a copy of shop/data in /var/lib/trivet-kubernetes/volumes/pvc-1.",
+    ];
+    const restored = move(VOLUME, "one", "pvc-1-a");
+    for (const volume of [VOLUME, restored, move(restored, "two", "pvc-1-b")]) {
+      t.strictSame(report(volume, ["removed", "one"]), expected);
+      t.strictSame(report(volume, []), []);
+    }
+  },
+);
+
+t.test(
+  "a box that would leave during a volume's switch is told to wait, not to delete the claim",
+  async (t) => {
+    const volumes = [{ ...VOLUME, nodeId: "one" }];
+    const item = { claim: "shop/data", from: "pvc-1", to: "pvc-1-a", source: null, saved: {} as never };
+    const replacements = [
+      { name: "pvc-1", cause: "request" as const, nodeId: "two", obstacle: null, items: [item] },
+    ];
+    for (const nodeId of ["one", "two"])
+      t.match(
+        findReasonToStay({ volumes, replacements }, nodeId, []),
+        /another copy: shop\/data\. Try again/,
+      );
+    t.equal(findReasonToStay({ volumes, replacements }, "three", []), null);
+    t.match(findReasonToStay({ volumes, replacements: [] }, "one", []), /not backed up: shop\/data\./);
+    t.equal(findReasonToStay({ volumes, replacements: [] }, "one", ["pvc-1"]), null);
+  },
+);

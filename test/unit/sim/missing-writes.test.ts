@@ -143,6 +143,14 @@ for (const size of [3, 4])
     },
   );
 
+scenario("no alarm: a power cut damages one box, which repairs itself", 3, async (shop, a, b, c) => {
+  await shop.sell(a, 5);
+  for (const box of [a, b]) box.crash(1_000);
+  c.crash(10_000, { loses: "log" });
+  await shop.expectNoAlarm(60_000);
+  await shop.story.until(() => isWhole(shop.site), WATCH_MS, "the site has not repaired itself");
+});
+
 scenario("no alarm: a box is dead, and later the others lose power", 3, async (shop, a, b, c) => {
   c.crash(DAY_MS);
   await shop.expectNoAlarm(15_000);

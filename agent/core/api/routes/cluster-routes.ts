@@ -1,6 +1,6 @@
 import { Budget } from "../../../platform/limits/budget.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import type { Departure } from "../../membership/controller/leave.ts";
+import type { Departure, Removal } from "../../membership/controller/leave.ts";
 import {
   HISTORIES,
   type History,
@@ -24,8 +24,8 @@ export interface ClusterControl {
   leave(timeoutMs: number): Promise<Departure>;
   /** Makes this node the leader. Rejects with `not-elected`. */
   lead(): Promise<void>;
-  /** Removes a permanently lost node by name or id. If it `isStolen`, it may still be reachable, and the cluster key changes. */
-  remove(node: string, how: { readonly isStolen: boolean }): Promise<Departure>;
+  /** Removes a permanently lost node by name or id. */
+  remove(node: string, how: Removal): Promise<Departure>;
   /** Abandons permanently lost voters and continues with this node's data. If the history has forked, `kept` selects the side to keep. */
   recover(kept: History | null): Promise<Recovered>;
   /** Resolves with what `recover` would give up, and changes nothing. */
@@ -85,7 +85,8 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
   });
   router.route("/cluster/remove", local, async ({ parameters }) => {
     const node = parseNode(parameters, "/cluster/remove");
-    const { nodeId: id, name, warning } = await control.remove(node, { isStolen: parameters.flag("stolen") });
+    const how = { isStolen: parameters.flag("stolen"), isForced: parameters.flag("force") };
+    const { nodeId: id, name, warning } = await control.remove(node, how);
     return json({ removed: { id, name }, warning });
   });
   router.route("/cluster/recover", { ...local, GET: "local" }, async ({ incoming, parameters }) => {

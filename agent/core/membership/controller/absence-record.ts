@@ -12,6 +12,7 @@ import {
 } from "../../../platform/encoding/codec.ts";
 import { hasQuorum, votersOf } from "../../raft/quorum.ts";
 import type { Configuration, MemberId } from "../../raft/types.ts";
+import { nodeIdOf } from "../../replica/member-id.ts";
 
 /**
  * Raft trusts the disks. But a cheap card may forget its last writes in a power cut, and its log then looks like an honest, shorter one. If
@@ -62,6 +63,8 @@ export const ABSENCE_RECORD = json(
 
 /** The oldest doubts give way, because each is announced in a presence of limited size. */
 const DOUBTS_MAX = 8;
+/** After a power cut, the boxes do not boot at the same speed. A doubt is reported only if its member takes longer than this. */
+const BOOT_MS = 30_000;
 
 /** The leader's view of one member, which may be the leader itself. */
 export interface SeenMember {
@@ -119,12 +122,22 @@ export function nextAbsences(record: AbsenceRecord, view: LeaderView) {
 }
 
 /** Returns the doubt with its member's finding, or null if it has ended. */
-function settle(doubt: Doubt, { members, findings }: LeaderView): Doubt | null {
+function settle(doubt: Doubt, { members, findings, wallMs }: LeaderView): Doubt | null {
   if (!isAwaited(doubt)) return doubt;
   const finding = findings.find(({ memberId }) => memberId === doubt.memberId);
   if (finding !== undefined) return finding.hasMore ? { ...doubt, savedTo: finding.savedTo } : null;
+  // A node whose own data the power cut has damaged returns as a new member, which is a routine repair.
+  const hasRejoined = members.some(
+    ({ memberId }) => memberId !== doubt.memberId && nodeIdOf(memberId) === nodeIdOf(doubt.memberId),
+  );
+  if (hasRejoined && !isReported(doubt, wallMs)) return null;
   const member = members.find(({ memberId }) => memberId === doubt.memberId);
   return member?.state === "following" && !member.comparesLog ? null : doubt;
+}
+
+export function isReported(doubt: Doubt, wallMs: number): boolean {
+  // A clock that has stepped back must not hide a doubt.
+  return !isAwaited(doubt) || Math.abs(wallMs - doubt.sinceMs) >= BOOT_MS;
 }
 
 export function isAwaited({ savedTo }: Doubt): boolean {

@@ -65,6 +65,14 @@ async function requestLeave(options: LeaverOptions): Promise<boolean> {
   return bool.decode(response.body);
 }
 
+/** How a node is removed. */
+export interface Removal {
+  /** The node may still be reachable, and the cluster key changes. */
+  readonly isStolen: boolean;
+  /** Skips the search for its box. Another machine may have taken the address of a dead one. */
+  readonly isForced?: boolean;
+}
+
 /** A node that has left or was removed. */
 export interface Departure {
   readonly nodeId: string;
@@ -110,9 +118,11 @@ export async function removeNode(
     readonly ownNodeId: string;
     /** Makes the cluster ignore the node's messages, and resolves with false if that is impossible. Set only for a stolen node. */
     readonly silence: ((nodeId: string) => Promise<boolean>) | null;
+    /** Searches for the node's box by other routes; see `startNodeSearch`. */
+    readonly search?: ((nodeId: string) => Promise<string | null>) | undefined;
   },
 ): Promise<ClusterNode> {
-  const { nodes, peers, ownNodeId, silence } = cluster;
+  const { nodes, peers, ownNodeId, silence, search } = cluster;
   const known = await nodes.list();
   const isRunning = ({ nodeId }: ClusterNode): boolean =>
     nodeId === ownNodeId || peers.get(nodeId)?.up === true;
@@ -124,6 +134,8 @@ export async function removeNode(
   if (others.length > 0) throw ambiguousNode(wanted, found, isRunning);
   const isOwn = node.nodeId === ownNodeId;
   if (isRunning(node) && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
+  const sign = await search?.(node.nodeId);
+  if (sign) throw boxFound(node, sign);
   // Retry on a conflict. The planner may write the node's record, and the key rotation that `silence` starts writes the key record.
   await retryConflict(async () =>
     nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }, silence !== null),
@@ -154,6 +166,13 @@ function nodeAlive(node: ClusterNode): TrivetError {
   return new TrivetError(
     "node-alive",
     `${describe(node)} is running. Run \`trivet node leave\` on it instead. If it is compromised, add --stolen.`,
+  );
+}
+
+function boxFound(node: ClusterNode, sign: string): TrivetError {
+  return new TrivetError(
+    "node-alive",
+    `${describe(node)} may only be cut off: ${sign}. Nothing was changed, because its pods would go on writing to its volumes. Repair its network, or switch it off, and try again in a minute. If you are sure that it is off, add --force.`,
   );
 }
 

@@ -20,6 +20,7 @@ import {
   FINDING,
   type Finding,
   isAwaited,
+  isReported,
   NO_ABSENCES,
   nextAbsences,
   type SeenMember,
@@ -41,8 +42,6 @@ const LOG_END = struct({ memberId: text, last: POSITION, committed: POSITION });
 
 /** This is shorter than the time after which the planner gives a silent voter's place to a standby. */
 const OVERDUE_MS = 2_000;
-/** After a power cut, the boxes do not boot at the same speed. A doubt is reported only if its member takes longer than this. */
-const BOOT_MS = 30_000;
 
 /** What a node announces. A release from before this note announces none. */
 interface Note {
@@ -109,7 +108,9 @@ export class AbsenceWatch implements Service {
   }
 
   problems(): readonly Problem[] {
-    return this.#record.doubts.filter((doubt) => this.#isReported(doubt)).map(describeDoubt);
+    return this.#record.doubts
+      .filter((doubt) => isReported(doubt, this.#options.wallMs()))
+      .map(describeDoubt);
   }
 
   onStatus(): void {
@@ -167,11 +168,6 @@ export class AbsenceWatch implements Service {
     data.recordAwaited(awaited).catch((reason: unknown) => {
       logger.log("warn", "Failed to save which members are in doubt.", { reason });
     });
-  }
-
-  #isReported(doubt: Doubt): boolean {
-    // A clock that has stepped back must not hide a doubt.
-    return !isAwaited(doubt) || Math.abs(this.#options.wallMs() - doubt.sinceMs) >= BOOT_MS;
   }
 
   /** Runs one task at a time. The next status or message repeats a task that has failed or was skipped. */
@@ -286,7 +282,7 @@ export class AbsenceWatch implements Service {
       replica.raft.termAt(position.index) === position.term || replica.holds(position);
     // Any power cut may catch a write on its way. So if the box was only slow to boot, its uncommitted entries are no sign of a loss.
     const doubt = this.#record.doubts.find((each) => each.memberId === memberId);
-    const isInTime = doubt !== undefined && !this.#isReported(doubt);
+    const isInTime = doubt !== undefined && !isReported(doubt, this.#options.wallMs());
     return !has(isInTime ? committed : last);
   }
 }

@@ -18,16 +18,22 @@ import { buildStatus } from "../build-status.ts";
 import { changeFilter } from "../change-filter.ts";
 import { announcedSize, isOtherThan, reachableSuccessor, warnOfOtherClusters } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
-import { type Departure, removeNode, untilReleased, warnOfDeparture } from "../controller/leave.ts";
+import {
+  type Departure,
+  type Removal,
+  removeNode,
+  untilReleased,
+  warnOfDeparture,
+} from "../controller/leave.ts";
 import { takeLead } from "../controller/membership-controller.ts";
 import type { Damage } from "../data/open-storage.ts";
 import { findKept } from "../data/quarantine.ts";
-import { salvageReplica } from "../data/salvage.ts";
 import { allMembers, findIncarnations } from "../member-sets.ts";
 import { buildPresence } from "../presence.ts";
 import { ABSENCES, AbsenceWatch } from "./absence-watch.ts";
 import type { Member } from "./member.ts";
 import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
+import { startNodeSearch } from "./node-search.ts";
 import { type History, type Recovered, Recovery, type RecoveryPlan } from "./recovery.ts";
 
 /** The interval at which this node checks its state for changes. Conditions such as a stuck database arise without any event. */
@@ -70,6 +76,7 @@ export class Membership {
   readonly #lifecycle: NodeLifecycle;
   readonly #recovery: Recovery;
   readonly #absences: AbsenceWatch;
+  readonly #search: ReturnType<typeof startNodeSearch>;
   readonly #waiters: Waiters;
   /** When each other cluster with the same name was first seen, by cluster ID; see `warnOfOtherClusters`. */
   readonly #otherClustersMs = new Map<string, number | null>();
@@ -98,6 +105,7 @@ export class Membership {
       wallMs: () => this.clusterClock.wallMs(),
     });
     options.services.add(ABSENCES, this.#absences);
+    this.#search = startNodeSearch(options);
     const { clusterName: cluster, data } = options;
     this.keys = new KeyManager({
       ...options,
@@ -188,7 +196,7 @@ export class Membership {
   }
 
   /** See `removeNode`. Rejects with `busy` shortly after startup, when this node may not have discovered all others. */
-  async remove(node: string, { isStolen }: { readonly isStolen: boolean }): Promise<Departure> {
+  async remove(node: string, { isStolen, isForced }: Removal): Promise<Departure> {
     const { bus, data, clock } = this.#options;
     if (this.#lifecycle.upMs < DISCOVERY_MS) throw justStarted();
     const nodes = new ClusterNodes(this.#objects);
@@ -201,7 +209,8 @@ export class Membership {
       return true;
     };
     const ownNodeId = data.identity.nodeId;
-    const cluster = { nodes, peers: bus.peers(), ownNodeId, silence: isStolen ? silence : null };
+    const search = isStolen || isForced ? undefined : this.#search;
+    const cluster = { nodes, peers: bus.peers(), ownNodeId, silence: isStolen ? silence : null, search };
     const { nodeId, name } = await removeNode(node, cluster);
     const doubts = await this.#absences.dismiss(nodeId);
     const warnings = [doubts.length > 0 && SALVAGE_FIRST, this.#warnOfDeparture(nodeId)];
@@ -224,6 +233,7 @@ export class Membership {
         "not-found",
         "This node has set no data aside. Ask the box that `trivet status` names.",
       );
+    const { salvageReplica } = await import("../data/salvage.ts");
     await salvageReplica({ from, to: path, leaveBytes: diskWatch.watermarkBytes, clock, logger });
   }
 

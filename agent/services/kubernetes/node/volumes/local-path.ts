@@ -63,6 +63,8 @@ export interface Origin {
   readonly source: Source;
   /** The Unix time in milliseconds at which the copy came into use. */
   readonly atMs: number;
+  /** The earlier copies that were left on other boxes, oldest first. Some may have been deleted since. Earlier releases omit it. */
+  readonly left?: readonly { readonly nodeId: string; readonly copy: string }[];
 }
 
 /** One of our volumes, on any box. */

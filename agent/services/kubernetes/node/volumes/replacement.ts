@@ -6,6 +6,7 @@ import {
   type ClaimedVolume,
   isClaimed,
   type LocalVolume,
+  type Origin,
   type Source,
   toLocalVolume,
   type Volume,
@@ -99,6 +100,14 @@ export function withSaved(
     .filter(isClaimed)
     .filter(({ claim }) => !volumes.some((each) => each.claim === claim));
   return [...volumes, ...absent];
+}
+
+const LEFT_MAX = 4;
+
+/** Returns the `Origin.left` of a volume that moves to the box `nodeId`. A box that is removed cannot report its copies itself. */
+export function copiesLeft(old: LocalVolume | null, nodeId: string): NonNullable<Origin["left"]> {
+  const all = old ? [...(old.origin?.left ?? []), { nodeId: old.nodeId, copy: old.copy }] : [];
+  return all.filter((each) => each.nodeId !== nodeId).slice(-LEFT_MAX);
 }
 
 /** Returns the source for the part of a backup that `matches`. Returns null if the backup has no such part. */

@@ -16,11 +16,19 @@ import {
   ORIGIN,
   type Origin,
   placeVolume,
+  toLocalVolume,
   VOLUMES,
   type Volume,
 } from "./local-path.ts";
 import { waiting } from "./plan-replacement.ts";
-import { changeReplacement, type Item, planOf, type Replacement, usersOf } from "./replacement.ts";
+import {
+  changeReplacement,
+  copiesLeft,
+  type Item,
+  planOf,
+  type Replacement,
+  usersOf,
+} from "./replacement.ts";
 
 /** Steps 3 to 5 of a `Replacement`. Each is idempotent, so a failed run is simply repeated. */
 
@@ -114,7 +122,8 @@ async function createVolume({ claim, to, source, saved }: Item, isNew: boolean, 
   const { client, nodeId, clock, logger } = run;
   if (saved === undefined || source === null) return;
   const { name, labels, annotations } = saved.metadata;
-  const origin = JSON.stringify({ source, atMs: clock.wallMs() } satisfies Origin);
+  const left = copiesLeft(toLocalVolume(saved), nodeId);
+  const origin = JSON.stringify({ source, atMs: clock.wallMs(), left } satisfies Origin);
   const metadata = { name, labels, annotations: { ...annotations, ...(isNew && { [ORIGIN]: origin }) } };
   const place = isNew ? { nodeId, copy: to } : { nodeId: labels?.[BOX_LABEL] ?? "", copy: copyOf(saved) };
   await client.create(placeVolume(metadata, saved.spec, place));

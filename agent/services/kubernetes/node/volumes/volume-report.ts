@@ -1,12 +1,12 @@
 import { UNIT_MS } from "../../../../core/config/duration.ts";
 import { createProblem, type Problem } from "../../../../core/status/problems.ts";
 import { count } from "../../../../platform/text/count.ts";
-import { volumeOf } from "../../box-layout.ts";
+import { VOLUMES_DIRECTORY, volumeOf } from "../../box-layout.ts";
 import type { VolumeList } from "../../report.ts";
 import type { BoxStates } from "../cluster-view.ts";
 import type { Roster } from "../roster.ts";
 import type { ClaimedVolume, Origin } from "./local-path.ts";
-import type { Replacement } from "./replacement.ts";
+import { isSwitching, type Replacement } from "./replacement.ts";
 
 /** Pure functions that tell a person about the volumes. */
 
@@ -50,6 +50,45 @@ export function findVolumeProblems(view: VolumesView, wallMs: number): readonly 
     ),
   );
   return [...waiting, ...restored, ...setAside];
+}
+
+/** Reports the copies on removed boxes that are running again. `heard` has the nodes whose messages the site ignores. */
+export function findLeftCopies(
+  { roster, volumes }: VolumesView,
+  heard: readonly string[],
+): readonly Problem[] {
+  return volumes.flatMap((volume) =>
+    [volume, ...(volume.origin?.left ?? [])]
+      .filter(({ nodeId }) => heard.includes(nodeId) && !(nodeId in roster.boxes))
+      .map(({ nodeId, copy }) =>
+        createProblem(
+          "a-removed-box-keeps-a-volume",
+          `volume ${volume.claim}`,
+          `The removed box ${nodeId.slice(0, 8)} is running, and keeps a copy of ${volume.claim} in ${VOLUMES_DIRECTORY}/${copy}.`,
+        ),
+      ),
+  );
+}
+
+/** Returns why the box `nodeId` must not leave, and what to do. Null if nothing keeps it. `saved` has the copies that get backups. */
+export function findReasonToStay(
+  { volumes, replacements }: Pick<VolumesView, "volumes" | "replacements">,
+  nodeId: string,
+  saved: readonly string[],
+): string | null {
+  const own = volumes.filter((volume) => volume.nodeId === nodeId);
+  // A volume gets no backups during its switch, whatever its claim asks for.
+  const switching = replacements
+    .filter(isSwitching)
+    .flatMap(({ items, nodeId: to }) =>
+      items.filter(({ from }) => to === nodeId || own.some(({ copy }) => copy === from)),
+    );
+  const claimsOf = (all: readonly { readonly claim: string }[]) => all.map(({ claim }) => claim).join(", ");
+  if (switching.length > 0)
+    return `it has volumes that are being switched to another copy: ${claimsOf(switching)}. Try again once \`trivet volume list\` shows them as in use.`;
+  const lost = own.filter(({ copy }) => !saved.includes(copy));
+  if (lost.length === 0) return null;
+  return `it has volumes that are not backed up: ${claimsOf(lost)}. Turn their backups on (see docs/data.md), or delete their claims. To give up their data, switch the box off, and run trivet node remove.`;
 }
 
 export function listVolumes(view: VolumesView): VolumeList {

@@ -33,7 +33,14 @@ import {
 } from "./local-path.ts";
 import { groupVolumes, sourceIn, withSaved } from "./replacement.ts";
 import { Replacements, type ReplacementsOptions } from "./replacements.ts";
-import { describeProgress, findVolumeProblems, listVolumes, type VolumesView } from "./volume-report.ts";
+import {
+  describeProgress,
+  findLeftCopies,
+  findReasonToStay,
+  findVolumeProblems,
+  listVolumes,
+  type VolumesView,
+} from "./volume-report.ts";
 
 const LIST_MS = 300_000;
 const RESTART_BACKUP_MS = 300_000;
@@ -75,6 +82,11 @@ export class Volumes implements BackedUpVolumes {
 
   get problems(): readonly Problem[] {
     return this.#view ? findVolumeProblems(this.#view, this.#options.clock.wallMs()) : [];
+  }
+
+  /** See `findLeftCopies`. */
+  findLeftCopies(heard: readonly string[]): readonly Problem[] {
+    return this.#view ? findLeftCopies(this.#view, heard) : [];
   }
 
   get pending(): BackedUpVolumes["pending"] {
@@ -149,12 +161,13 @@ export class Volumes implements BackedUpVolumes {
   requireBackups(): void {
     const { nodeId, backups } = this.#options;
     const saved = backups() === null ? [] : this.sources.flatMap(({ parts }) => parts);
-    const lost = this.#volumes.filter((each) => each.nodeId === nodeId && !saved.includes(each.copy));
-    if (lost.length === 0) return;
-    throw new TrivetError(
-      "not-drained",
-      `This box stays in the cluster, because it has volumes that are not backed up: ${lost.map(({ claim }) => claim).join(", ")}. Turn their backups on (see docs/data.md), or delete their claims. To give up their data, switch the box off, and run trivet node remove.`,
+    const reason = findReasonToStay(
+      { volumes: this.#volumes, replacements: this.#replacements.all },
+      nodeId,
+      saved,
     );
+    if (reason !== null)
+      throw new TrivetError("not-drained", `This box stays in the cluster, because ${reason}`);
   }
 
   /**
