@@ -47,10 +47,17 @@ t.test("a site keeps three voters until a person decides otherwise", async (t) =
   c.start();
   for (const agent of [a, b, c]) await untilHealth(agent, /^HA: yes, .* failure$/);
 
+  const { lastIndex } = (await c.status()).raft;
   await c.kill();
   // The planner's own tests show, in simulated time, that it keeps three voters however long one is away.
   await untilHealth(b, /^degraded/);
   t.match(await check(b), { code: 3, stdout: /^degraded: 2 of 3 voters/ });
+  // Two boxes that fail at the same moment would rightly raise a doubt about the writes of the one that stays dead.
+  await until("the site has recorded that it works without n3", WAIT_MS, async () => {
+    const headers = b.adminHeaders("GET", "/objects/cluster");
+    const { objects } = await (await fetch(`${b.url}/objects/cluster`, { headers })).json();
+    return objects.some(({ name, revision }) => name === "absences" && revision > lastIndex) || null;
+  });
   const [leader, survivor] = (await a.status()).raft.role === "leader" ? [a, b] : [b, a];
   await leader.kill();
   c.start();

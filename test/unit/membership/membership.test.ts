@@ -23,7 +23,7 @@ const logger = { log: () => undefined };
 for (const { expect, state, listenersMin } of [
   // A member registers many listeners, including those for snapshots.
   { expect: 1, state: "takes part", listenersMin: 10 },
-  { expect: 2, state: "waits for another node", listenersMin: 4 },
+  { expect: 2, state: "waits for another node", listenersMin: 6 },
 ])
   t.test(`stop() of a node that ${state} leaves no timer and no listener behind`, async (t) => {
     const path = await mkdtemp(join(tmpdir(), "trivet-test-"));
@@ -70,7 +70,7 @@ for (const { expect, state, listenersMin } of [
     });
     const started = membership.start();
     if (expect === 1) await started;
-    else await until("it looks for others", DEADLINE_MS, async () => (listeners.size === 4 ? true : null));
+    else await until("it looks for others", DEADLINE_MS, async () => (listeners.size === 6 ? true : null));
     t.ok(listeners.size >= listenersMin, `${listeners.size} listeners`);
     t.ok(clock.timers > 1);
     void scope.close();
