@@ -61,7 +61,7 @@ function download(api: ApiAddress, file: Writable): Promise<void> {
 }
 
 async function readDirectory(from: string, file: Writable): Promise<void> {
-  const { salvageReplica } = await import("../../core/membership/data/salvage.ts");
+  const { salvageReplica } = await import("../../core/startup/salvage-replica.ts");
   await using temporary = await createTemporaryDirectory();
   const to = join(temporary.directory, "salvaged.db");
   await salvageReplica({ from, to, leaveBytes: 0, clock: systemClock, logger: { log: () => undefined } });

@@ -54,6 +54,12 @@ export class NodeStorage implements MemberStorage {
     }
   }
 
+  async salvage(from: string, to: string, leaveBytes: number): Promise<void> {
+    const { clock, logger } = this.#options;
+    const { salvageReplica } = await import("./salvage-replica.ts");
+    await salvageReplica({ from, to, leaveBytes, clock, logger });
+  }
+
   async #open(owner: StoreOwner): Promise<Storage> {
     const { data, logger, syncTimes } = this.#options;
     if (data.lostLog !== null) throw data.lostLog;

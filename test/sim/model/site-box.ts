@@ -411,6 +411,10 @@ class SiteProcess implements MemberStorage {
     this.#opened = null;
   }
 
+  salvage(): never {
+    throw new Error("The model keeps no quarantined data.");
+  }
+
   readonly #alive = (): boolean => this.#isAlive;
 
   #wait(ms: number): Promise<void> {

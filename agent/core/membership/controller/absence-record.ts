@@ -10,8 +10,6 @@ import {
   optional,
   text,
 } from "../../../platform/encoding/codec.ts";
-import { hasQuorum, votersOf } from "../../raft/quorum.ts";
-import type { Configuration, MemberId } from "../../raft/types.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 
 /**
@@ -26,12 +24,12 @@ import { nodeIdOf } from "../../replica/member-id.ts";
  * A doubt ends when its member returns with nothing that the leader lacks, or when a person dismisses it. It never stops a write.
  */
 export interface AbsenceRecord {
-  readonly behind: readonly MemberId[];
+  readonly behind: readonly string[];
   readonly doubts: readonly Doubt[];
 }
 
 export interface Doubt {
-  readonly memberId: MemberId;
+  readonly memberId: string;
   readonly name: string;
   /** The cluster's time at which the site went on without the member. */
   readonly sinceMs: number;
@@ -41,7 +39,7 @@ export interface Doubt {
 
 /** What a member in doubt has found by comparing its log with the leader's. */
 export interface Finding {
-  readonly memberId: MemberId;
+  readonly memberId: string;
   readonly hasMore: boolean;
   readonly savedTo: string | null;
 }
@@ -68,7 +66,7 @@ const BOOT_MS = 30_000;
 
 /** The leader's view of one member, which may be the leader itself. */
 export interface SeenMember {
-  readonly memberId: MemberId;
+  readonly memberId: string;
   readonly name: string;
   /**
    * - `following`: it takes the leader's entries.
@@ -85,7 +83,10 @@ export interface SeenMember {
 }
 
 interface LeaderView {
-  readonly configuration: Configuration;
+  /** The voters, with the outgoing ones of a joint configuration. */
+  readonly voters: ReadonlySet<string>;
+  /** True if the members for which `isIn` holds are a quorum. */
+  readonly isQuorum: (isIn: (memberId: string) => boolean) => boolean;
   readonly members: readonly SeenMember[];
   readonly findings: readonly Finding[];
   readonly wallMs: number;
@@ -93,8 +94,7 @@ interface LeaderView {
 
 /** Returns the record as it should be now. `provesLogs` is true if, with that record, no unproven log can hide a loss any more. Pure. */
 export function nextAbsences(record: AbsenceRecord, view: LeaderView) {
-  const { configuration, members, wallMs } = view;
-  const voters = votersOf(configuration);
+  const { voters, isQuorum, members, wallMs } = view;
   // A lone voter acknowledges a write once its standby has it too.
   const holders = members.filter(({ memberId }) => voters.size === 1 || voters.has(memberId));
   const current = holders.filter(({ memberId }) => !record.behind.includes(memberId));
@@ -102,7 +102,7 @@ export function nextAbsences(record: AbsenceRecord, view: LeaderView) {
   const suspects = current.filter((member) => member.isUnproven || isUnaccounted(member));
   const mayLackWrites =
     suspects.some((member) => !isUnaccounted(member)) &&
-    hasQuorum(configuration, (voter) => suspects.some(({ memberId }) => memberId === voter));
+    isQuorum((voter) => suspects.some(({ memberId }) => memberId === voter));
 
   const overdue = current.filter(({ isOverdue }) => isOverdue);
   const raised = overdue

@@ -28,6 +28,8 @@ export interface MemberStorage {
   open(owner: StoreOwner): Promise<Storage>;
   /** Closes the log and the databases. They may be opened again afterwards. */
   close(): Promise<void>;
+  /** Writes the tables of the replica in the directory `from` to the SQLite file `to`; see `salvageReplica`. */
+  salvage(from: string, to: string, leaveBytes: number): Promise<void>;
 }
 
 /** A storage error, and the condition that its repair is waiting for. */

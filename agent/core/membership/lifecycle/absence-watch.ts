@@ -1,16 +1,13 @@
-import { isDeepStrictEqual } from "node:util";
 import { formatTimeStamp } from "../../../platform/clock.ts";
-import { bool, lenientObject, list, nullable, struct, text } from "../../../platform/encoding/codec.ts";
+import { bool, lenientObject, list, nullable, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { ObjectMirror } from "../../datastore/object-mirror.ts";
 import { type ObjectsService, retryConflict } from "../../datastore/objects-service.ts";
-import type { PeerStatus } from "../../raft/peers.ts";
-import type { MemberId } from "../../raft/types.ts";
+import type { ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { createProblem, type Problem } from "../../status/problems.ts";
 import type { Service } from "../../status/service.ts";
-import { POSITION } from "../../store/data/codecs.ts";
 import type { StoredObject } from "../../store/data/objects.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import {
@@ -38,6 +35,7 @@ const TIMEOUT = { timeoutMs: 5_000 };
 
 /** Asks a node whether it lacks entries of the sender's log. */
 const LACKS_ENTRIES = "cluster/lacks-entries";
+const POSITION = struct<LogPosition>({ index: uint, term: uint });
 const LOG_END = struct({ memberId: text, last: POSITION, committed: POSITION });
 
 /** This is shorter than the time after which the planner gives a silent voter's place to a standby. */
@@ -50,7 +48,7 @@ interface Note {
   /** From the leader: the runs whose logs are now proven. */
   readonly proven: readonly string[];
   /** The members in doubt that have not returned yet. */
-  readonly awaited: readonly MemberId[];
+  readonly awaited: readonly string[];
   readonly finding: Finding | null;
 }
 
@@ -76,10 +74,10 @@ export class AbsenceWatch implements Service {
   readonly #options: AbsenceWatchOptions;
   readonly #records: ObjectMirror<StoredObject>;
   /** Since when each member has not been following this leader. */
-  #missingSinceMs = new Map<MemberId, number>();
+  #missingSinceMs = new Map<string, number>();
   #proven: readonly string[] = [];
   /** It is saved with the node, because a leader must announce it before it sends entries, and so before it can read the record. */
-  #awaited: readonly MemberId[];
+  #awaited: readonly string[];
   #finding: Finding | null = null;
   #isBusy = false;
 
@@ -163,7 +161,7 @@ export class AbsenceWatch implements Service {
   #saveAwaited(): void {
     const { data, logger } = this.#options;
     const awaited = this.#record.doubts.filter(isAwaited).map(({ memberId }) => memberId);
-    if (isDeepStrictEqual(awaited, this.#awaited)) return;
+    if (awaited.join() === this.#awaited.join()) return;
     this.#awaited = awaited;
     data.recordAwaited(awaited).catch((reason: unknown) => {
       logger.log("warn", "Failed to save which members are in doubt.", { reason });
@@ -222,12 +220,20 @@ export class AbsenceWatch implements Service {
   ): Promise<void> {
     const { objects, wallMs, logger } = this.#options;
     const { configuration } = replica.raft;
+    const voters = new Set([...configuration.voters, ...configuration.outgoing]);
+    const isQuorum = replica.leadership.couldElect.bind(replica.leadership);
     // The mirror may lag just after an election, which is when the record matters.
     const { object } = await objects.get(RECORD, { level: "applied", ...TIMEOUT });
     const record = parseRecord(object);
     const findings = notes.flatMap(({ finding }) => finding ?? []);
-    const { next, provesLogs } = nextAbsences(record, { configuration, members, findings, wallMs: wallMs() });
-    if (!isDeepStrictEqual(next, record)) {
+    const { next, provesLogs } = nextAbsences(record, {
+      voters,
+      isQuorum,
+      members,
+      findings,
+      wallMs: wallMs(),
+    });
+    if (Buffer.compare(ABSENCE_RECORD.encode(next), ABSENCE_RECORD.encode(record)) !== 0) {
       await this.#write(next, object);
       const inDoubt = next.doubts.map(({ name }) => name).join(" ");
       logger.log("debug", "Recorded the absent members.", { behind: next.behind.length, inDoubt });
@@ -287,7 +293,11 @@ export class AbsenceWatch implements Service {
   }
 }
 
-function stateOf({ state, match, isActive }: PeerStatus): SeenMember["state"] {
+function stateOf({
+  state,
+  match,
+  isActive,
+}: NonNullable<ReplicaStatus["peers"]>[number]): SeenMember["state"] {
   if (state === "forked") return "forked";
   if (match === 0) return "unseen";
   return isActive ? "following" : "gone";

@@ -226,15 +226,14 @@ export class Membership {
 
   /** Writes the tables of the replica that this node has last set aside to `path`. Rejects like `salvageReplica`. */
   async salvage(path: string): Promise<void> {
-    const { data, diskWatch, clock, logger } = this.#options;
+    const { data, diskWatch, storage } = this.#options;
     const from = await findKept(data.path);
     if (from === null)
       throw new TrivetError(
         "not-found",
         "This node has set no data aside. Ask the box that `trivet status` names.",
       );
-    const { salvageReplica } = await import("../data/salvage.ts");
-    await salvageReplica({ from, to: path, leaveBytes: diskWatch.watermarkBytes, clock, logger });
+    await storage.salvage(from, path, diskWatch.watermarkBytes);
   }
 
   /**

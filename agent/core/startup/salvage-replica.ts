@@ -1,14 +1,14 @@
 import { constants, copyFile, mkdir, readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
-import type { Context } from "../../../platform/async/context.ts";
-import { unlessMissing } from "../../../platform/files/directory.ts";
-import { NodeDirectory } from "../../../platform/files/node-directory.ts";
-import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
-import { DurableLog } from "../../log/durable-log.ts";
-import type { LogContent } from "../../log/log-types.ts";
-import type { Store } from "../../store/store.ts";
-import { openSqliteStore } from "../../store/worker/sqlite-store.ts";
-import { DATABASE_DATA } from "./quarantine.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { unlessMissing } from "../../platform/files/directory.ts";
+import { NodeDirectory } from "../../platform/files/node-directory.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { DurableLog } from "../log/durable-log.ts";
+import type { LogContent } from "../log/log-types.ts";
+import { DATABASE_DATA } from "../membership/data/quarantine.ts";
+import type { Store } from "../store/store.ts";
+import { openSqliteStore } from "../store/worker/sqlite-store.ts";
 
 interface SalvageOptions extends Pick<Context, "clock" | "logger"> {
   /** A data directory, or a slot of its quarantine. It is only read. */
