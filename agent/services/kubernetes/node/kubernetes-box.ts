@@ -8,6 +8,7 @@ import type { Settings } from "../../../core/config/settings.ts";
 import { countRestores, type KvService } from "../../../core/datastore/kv-service.ts";
 import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
 import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import { isBanned } from "../../../core/membership/presence.ts";
 import type { ClusterKeys } from "../../../core/security/keys/cluster-keys.ts";
 import type { AgentStatus } from "../../../core/status/agent-status.ts";
 import type { Problem } from "../../../core/status/problems.ts";
@@ -79,7 +80,7 @@ interface KubernetesBoxOptions extends Context, MetricsSources {
   readonly objects: ObjectsService;
   readonly kv: Pick<KvService, "revision">;
   readonly directory: Directory;
-  readonly bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">;
+  readonly bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle" | "keyMismatches">;
   readonly failover: Pick<Failover, "lease" | "takeovers" | "renewSoon">;
   /** Adds a listener for SQL that requires TLS and an access token. */
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
@@ -150,6 +151,8 @@ export class KubernetesBox implements Service {
   #controllersBox: string | null = null;
   /** While `leaving`, the other boxes may remove this box from the roster at any time, and it must not add itself back. */
   #leave: "draining" | "leaving" | null = null;
+  /** True once another box has announced this one's removal. Its volumes are restored elsewhere, so none of its pods may go on. */
+  #isRemoved = false;
 
   /** Call this after the agent has opened its listeners, because it reserves their ports. */
   static async start(options: KubernetesBoxOptions): Promise<KubernetesBox> {
@@ -205,6 +208,7 @@ export class KubernetesBox implements Service {
       // The backups in a repository hold the recovery key.
       ...(this.#options.backups() === null ? this.#secretKeys.problems(roster) : []),
       ...this.#volumes.problems,
+      ...this.#volumes.findLeftCopies(this.#options.bus.keyMismatches()),
     ];
   }
 
@@ -378,7 +382,16 @@ export class KubernetesBox implements Service {
     reconciler.ensure("look for a restore", null, () => this.#countRestores(), READ_MS);
     const [roster, clusterId] = [this.#roster, this.#options.clusterId()];
     let hasControllers = this.#state.hasControllers;
-    if (hostNetwork.links !== null && roster !== null && clusterId !== null) {
+    // A box that is down may have been a thief's, so its word does not count.
+    const running = this.#options.bus
+      .peers()
+      .values()
+      .filter(({ up }) => up);
+    this.#isRemoved ||= isBanned(running, this.#options.nodeId);
+    if (this.#isRemoved) {
+      this.#stop();
+      hasControllers = false;
+    } else if (hostNetwork.links !== null && roster !== null && clusterId !== null) {
       const status = this.#options.status();
       const installation = this.#enrol(roster, clusterId, status);
       if (installation !== null) hasControllers = this.#run(installation, roster, status);
@@ -547,7 +560,7 @@ export class KubernetesBox implements Service {
     return hasControllers;
   }
 
-  /** Stops the programs, which still run if this box was a cluster of its own before it joined. */
+  /** Stops the programs and all pods. They still run if this box was removed, or was a cluster of its own before it joined. */
   #stop(): void {
     this.#local?.client.close();
     this.#local = null;
