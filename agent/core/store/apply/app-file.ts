@@ -89,6 +89,15 @@ export class AppFile extends ReplicatedDatabase {
     beginTimeline(this.file, { after: 0, ancestors: [] }, Buffer.from(configuration).toString("hex"));
   }
 
+  /** Keeps a copy of the cluster's format. Replayed SQL cannot use the one in `state.db`, which may be ahead after a crash. */
+  upgrade(index: number, { format, timeMs }: Record<"format" | "timeMs", number>): void {
+    if (this.has(index)) return;
+    this.file.begin();
+    this.capture.upgrade(format, timeMs);
+    this.runner.noteSchemaChange();
+    this.stream.settle(timeMs, true, this.readers.confirmed);
+  }
+
   /** `known` is as in `CommandRunner.begin`. */
   writeSql(index: number, batch: BatchCommand<SqlWrite>, known: readonly KnownResult[]): EntryOutcome {
     const run = this.runner.begin(batch, known);

@@ -28,10 +28,20 @@ export interface Reference {
   readonly to: readonly string[];
 }
 
-export type RowChange =
-  | { readonly op: "insert" | "update" | "snapshot"; readonly key: Row; readonly row: Row }
+/** Tells rows apart whose key has NULL. It is missing for any other key, and before format 2. */
+type Rowid = number | bigint | undefined;
+
+/** `rowid` belongs to `key`, and `newRowid` to the key that an update has left in `row`. */
+export type RowChange = { readonly rowid?: Rowid } & (
+  | {
+      readonly op: "insert" | "update" | "snapshot";
+      readonly key: Row;
+      readonly row: Row;
+      readonly newRowid?: Rowid;
+    }
   /** `replaced` is present if a REPLACE has removed the row in favour of another. */
-  | { readonly op: "delete"; readonly key: Row; readonly replaced?: boolean | undefined };
+  | { readonly op: "delete"; readonly key: Row; readonly replaced?: boolean | undefined }
+);
 
 export type TableChange =
   /** Rows have changed without messages. Unless the table no longer exists, the message has its columns, and a snapshot follows. */
@@ -81,9 +91,10 @@ export function valuesOf(row: Row, columns: readonly string[]): readonly PlainVa
 const KEY_LENGTH_MAX = 100;
 
 /** Returns a short text that identifies `row` by the columns of `key`. It does not depend on their names, which a migration may change. */
-export function keyOf(row: Row, key: Row): string {
+export function keyOf(row: Row, key: Row, rowid?: Rowid): string {
   const text = JSON.stringify(valuesOf(row, Object.keys(key)));
-  return text.length > KEY_LENGTH_MAX ? hash("sha256", text, "base64url") : text;
+  const short = text.length > KEY_LENGTH_MAX ? hash("sha256", text, "base64url") : text;
+  return rowid === undefined ? short : `${short}#${rowid}`;
 }
 
 /** Rows are compared in this many buckets, so a row that differs costs the transfer of only a small part of its table. */

@@ -23,6 +23,8 @@ export interface TableShape {
   readonly references: readonly Reference[];
   /** The columns that identify one row. This is the rowid if the table has one, because such a table allows NULL in its primary key. */
   readonly identity: readonly IndexPart[];
+  /** True if the key may have NULL, and the messages about such a row have its rowid. Any number of rows may share that key. */
+  readonly sendsRowid: boolean;
   /** For each unique index and the rowid, a condition that is true for the row that conflicts with `NEW`. The primary key's is last. */
   readonly conflicts: readonly string[];
 }
@@ -41,15 +43,17 @@ export const NOTES = "_trivet_conflicts";
 export const [COLUMNS_MAX, KEY_COLUMNS_MAX] = [400, 16];
 export const CREATE_NOTES = `CREATE TEMP TABLE IF NOT EXISTS ${NOTES} (topic, payload, ${Array.from({ length: KEY_COLUMNS_MAX }, (_, nth) => `k${nth}`)})`;
 const ROWID = partOf("_rowid_");
+/** The first format in which messages may have a rowid. */
+const ROWID_FORMAT = 2;
 
 /** Describes the table `wanted`. Returns null unless it is an ordinary user table with a primary key, and is within the column limits. */
-export function readShape(connection: SqliteConnection, wanted: string): TableShape | null {
+export function readShape(connection: SqliteConnection, wanted: string, format: number): TableShape | null {
   const [[name, isWithoutRowid] = []] = connection.readRows(
     `SELECT name, wr FROM pragma_table_list(${quoteText(wanted)}) WHERE schema = 'main' AND type = 'table' AND name NOT GLOB '_trivet_*'`,
   );
   if (name === undefined) return null;
   const found = connection.readRows(
-    `SELECT name, pk, iif("notnull", dflt_value, NULL), type, hidden FROM pragma_table_xinfo(${quoteText(name)})`,
+    `SELECT name, pk, iif("notnull", dflt_value, NULL), type, hidden, "notnull" FROM pragma_table_xinfo(${quoteText(name)})`,
   );
   const indexes = connection
     .readRows(
@@ -81,7 +85,9 @@ export function readShape(connection: SqliteConnection, wanted: string): TableSh
     isGenerated: hidden !== "0",
   }));
   const references = readReferences(connection, name);
-  return { name, columns, key, references, identity: hasRowid ? [ROWID] : key, conflicts };
+  const isNullable = found.some(([, pk, , , , notNull]) => pk !== "0" && notNull === "0");
+  const sendsRowid = format >= ROWID_FORMAT && keyIndex !== undefined && isNullable;
+  return { name, columns, key, references, identity: hasRowid ? [ROWID] : key, sendsRowid, conflicts };
 }
 
 function readReferences(connection: SqliteConnection, name: string): readonly Reference[] {
@@ -193,6 +199,10 @@ export function defineTriggers(shape: TableShape): readonly string[] {
   // Mention every column, because SQLite computes the generated columns of NEW from only the columns that a trigger mentions.
   const mention = `SELECT ${columns.map((column) => fieldOf("NEW", column.name))};`;
   const others = conflicts.map((conflict) => note(`${conflict} AND NOT (${isSame(identity, "OLD")})`));
+  // NULL equals nothing, so `isGone` holds for any row that has it in its key.
+  const isRowidGone = shape.sendsRowid
+    ? ` AND NOT EXISTS (SELECT 1 ${from} ${ROWID.sql} = OLD.payload ->> 'rowid' AND (${key.map(({ sql }) => sql)}) IS (${slots.map((slot) => `OLD.${slot}`)}))`
+    : "";
   const inserted = message(shape, `iif(${replaces}, 'update', 'insert')`, "NEW", "NEW");
   return [
     trigger("AFTER INSERT", `/* ${hash("sha256", JSON.stringify(references))} */ ${append(inserted)}`),
@@ -205,7 +215,7 @@ export function defineTriggers(shape: TableShape): readonly string[] {
     trigger(
       "BEFORE DELETE",
       append("OLD.payload"),
-      `${NOTES} WHEN OLD.topic = ${topic} AND ${isGone(slots.map((slot) => `OLD.${slot}`))}`,
+      `${NOTES} WHEN OLD.topic = ${topic} AND ${isGone(slots.map((slot) => `OLD.${slot}`))}${isRowidGone}`,
     ),
     trigger("BEFORE INSERT", conflicts.map(note).join(" ")),
     trigger("BEFORE UPDATE", [mention, ...others].join(" ")),
@@ -242,6 +252,11 @@ export function selectAddition(table: string, added: Column): string {
   return `SELECT CAST(json_object('op', 'add column', 'column', ${column}, 'value', ${value}) AS BLOB)`;
 }
 
+/** Returns a query that has a result if a row has NULL in its key. */
+export function selectNullKey(shape: TableShape): string {
+  return `SELECT 1 FROM main.${quoteName(shape.name)} WHERE ${hasNullKey(shape, null)} LIMIT 1`;
+}
+
 /** The row that generated SQL refers to: "OLD" or "NEW" in a trigger, or null for the current row of a query. */
 type Row = string | null;
 
@@ -252,14 +267,27 @@ function message(shape: TableShape, op: string, keyRow: Row, row: Row): string {
   // A row that is too large keeps its key and its small values, so that a photo does not hide the amount of a sale.
   const share = Math.floor(CAPTURED_ROW_BYTES_MAX / columns.length);
   const cut = objectOf(row, columns, (column) => (key.includes(column) ? null : share));
-  return `json_object('op', ${op}, 'key', ${objectOf(keyRow, key)}, 'row', iif(${size} <= ${CAPTURED_ROW_BYTES_MAX}, ${objectOf(row, columns)}, ${cut}))`;
+  const json = `json_object('op', ${op}, 'key', ${objectOf(keyRow, key)}, 'row', iif(${size} <= ${CAPTURED_ROW_BYTES_MAX}, ${objectOf(row, columns)}, ${cut}))`;
+  return withRowids(shape, json, keyRow === row ? { rowid: row } : { rowid: keyRow, newRowid: row });
 }
 
-function deletion({ key }: TableShape, row: Row): string {
-  return `json_object('op', 'delete', 'key', ${objectOf(
-    row,
-    key.map(({ column }) => column),
-  )})`;
+function deletion(shape: TableShape, row: Row): string {
+  const key = shape.key.map(({ column }) => column);
+  return withRowids(shape, `json_object('op', 'delete', 'key', ${objectOf(row, key)})`, { rowid: row });
+}
+
+/** Adds a field to the object `json` for each of the `rows` that has NULL in its key. Unlike `json_insert`, this does not parse the object. */
+function withRowids(shape: TableShape, json: string, rows: Readonly<Record<string, Row>>): string {
+  if (!shape.sendsRowid) return json;
+  const fields = Object.entries(rows).map(
+    ([name, row]) =>
+      `iif(${hasNullKey(shape, row)}, '"${name}":' || ${fieldOf(row, ROWID.column)} || ',', '')`,
+  );
+  return `'{' || ${fields.join(" || ")} || substr(${json}, 2)`;
+}
+
+function hasNullKey({ key }: TableShape, row: Row): string {
+  return key.map(({ column }) => `${fieldOf(row, column)} IS NULL`).join(" OR ");
 }
 
 /** Returns the SQL for a JSON object of `columns`. */

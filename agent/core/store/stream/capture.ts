@@ -1,4 +1,5 @@
 import { isDeepStrictEqual } from "node:util";
+import { FIRST_FORMAT } from "../../../platform/encoding/format.ts";
 import { COPY_PREFIX, GUARD_PREFIX } from "../data/published.ts";
 import type { Column, TableChange } from "../data/row-change.ts";
 import { StatementError, toErrorResult } from "../data/statement-error.ts";
@@ -13,6 +14,7 @@ import {
   NOTES,
   readShape,
   selectAddition,
+  selectNullKey,
   type TableShape,
   topicOf,
 } from "./capture-sql.ts";
@@ -130,6 +132,21 @@ export class Capture {
     this.#syncTriggers();
   }
 
+  /** Follows the cluster to a newer format. A table that has NULL in a key gets a reset, so that readers learn those rows' rowids. */
+  upgrade(format: number, timeMs: number): void {
+    if (format <= this.#format) return;
+    this.#file.writeMeta("format", format);
+    if (!this.isOn) return;
+    this.#syncTriggers();
+    const hasNullKey = (table: string): boolean => {
+      const shape = this.#shapeOf(table);
+      return (
+        shape?.sendsRowid === true && this.#file.connection.readValue(selectNullKey(shape)) !== undefined
+      );
+    };
+    this.reset([...this.formats.keys()].filter(hasNullKey), timeMs);
+  }
+
   /** Applies a request. If it fails, nothing changes and the error is returned as the result. */
   run(request: CaptureRequest, timeMs: number): StatementResult {
     const { tables } = this;
@@ -139,6 +156,11 @@ export class Capture {
       this.tables = tables;
       return toErrorResult(error);
     }
+  }
+
+  /** The cluster's format. */
+  get #format(): number {
+    return Number(this.#file.readMeta("format") ?? FIRST_FORMAT);
   }
 
   #run(request: CaptureRequest, timeMs: number): StatementResult {
@@ -177,7 +199,9 @@ export class Capture {
 
   /** Returns null unless the table has its triggers. */
   #shapeOf(table: string): TableShape | null {
-    return this.topics.get(asciiLowerCase(table)) ? readShape(this.#file.connection, table) : null;
+    return this.topics.get(asciiLowerCase(table))
+      ? readShape(this.#file.connection, table, this.#format)
+      : null;
   }
 
   /** A published table gets its guards only after its first rows. Until then, it is empty and has a copy. */
@@ -252,7 +276,7 @@ export class Capture {
   #syncTriggers(): void {
     const { connection } = this.#file;
     const shapes = this.tables.flatMap(
-      (table) => (this.#muted.has(table) ? null : readShape(connection, table)) ?? [],
+      (table) => (this.#muted.has(table) ? null : readShape(connection, table, this.#format)) ?? [],
     );
     const present = new Set(connection.readRows(TRIGGERS).map(([, text]) => text));
     const wanted = shapes.map(defineTriggers);

@@ -7,7 +7,7 @@ import {
   Checksums,
   hexInvalidText,
   keyOf,
-  type Row,
+  type RowChange,
   type TableChange,
   valuesOf,
 } from "../data/row-change.ts";
@@ -85,8 +85,8 @@ export class TableScans {
     const columns = shape.columns.map(({ name }) => name);
     const append = (payload: string): void => this.#stream.append(topicOf(shape.name), payload, timeMs);
     const check = (payload: string): void => {
-      const { key, row } = parseJson(payload) as Record<"key" | "row", Row>;
-      const text = keyOf(row, key);
+      const { key, row, rowid } = parseJson(payload) as Exclude<RowChange, { op: "delete" }>;
+      const text = keyOf(row, key, rowid);
       checksums.add(text, valuesOf(row, columns));
       if (buckets.has(bucketOf(text))) append(payload);
     };
