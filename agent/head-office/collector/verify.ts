@@ -1,4 +1,11 @@
-import { EXIT_CODE, type FlagSpec, JSON_FLAG, type ParsedArguments, printResult } from "../../cli/command.ts";
+import {
+  EXIT_CODE,
+  type FlagSpec,
+  JSON_FLAG,
+  type ParsedArguments,
+  parseChoice,
+  printResult,
+} from "../../cli/command.ts";
 import { durationFlag } from "../../cli/duration-flag.ts";
 import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
@@ -6,17 +13,25 @@ import { systemClock as clock } from "../../platform/clock.ts";
 import { count } from "../../platform/text/count.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SiteView, TableView, Verified } from "../database/reports/views.ts";
+import { ANSWERS } from "../database/rows/doubles.ts";
 import { COLLECTOR_FLAGS, callCollector } from "./call-collector.ts";
 
 const POLL_MS = 500;
 const TIMEOUT = durationFlag({ name: "timeout", doc: "how long to wait for the site", default: "10m" });
 
-export const VERIFY_FLAGS: readonly FlagSpec[] = [...COLLECTOR_FLAGS, TIMEOUT, JSON_FLAG];
+const DOUBLES: FlagSpec = {
+  name: "doubles",
+  placeholder: ANSWERS.join("|"),
+  doc: "what to do with the purged and gone rows that head office may count twice",
+};
+
+export const VERIFY_FLAGS: readonly FlagSpec[] = [DOUBLES, ...COLLECTOR_FLAGS, TIMEOUT, JSON_FLAG];
 
 /** Runs `trivet fleet verify`. The collector and the site do the work. Resolves with exit code 3 if the two ends still differ. */
 export async function verify(args: ParsedArguments): Promise<number> {
   const [site = "", table = ""] = args.operands;
-  const query = new URLSearchParams({ site, table });
+  const doubles = parseChoice(args, DOUBLES.name, ANSWERS) ?? "";
+  const query = new URLSearchParams({ site, table, doubles });
   const endMs = clock.nowMs() + TIMEOUT.readMs(args);
   await callCollector(args, "POST", `api/verify?${query}`);
   const { verified, problem } = await retry(

@@ -14,6 +14,7 @@ import type { OfficeStore } from "../database/office-store.ts";
 import { readFleetView, readSiteView } from "../database/reports/read-views.ts";
 import { readRosterAt } from "../database/reports/roster.ts";
 import type { FleetView } from "../database/reports/views.ts";
+import { ANSWERS } from "../database/rows/doubles.ts";
 import { readPublished } from "../fleet/broker/published.ts";
 import { knownFleet } from "../fleet/directory/fleet-file.ts";
 import { readPassword } from "../fleet/directory/secrets.ts";
@@ -133,7 +134,8 @@ async function route(
     await sendJson(async () => {
       if (!Object.hasOwn(knownFleet().sites, site))
         throw new TrivetError("not-found", `The fleet has no site ${site}.`);
-      await store.requestCheck(site, searchParams.get("table") ?? "");
+      const answer = ANSWERS.find((each) => each === searchParams.get("doubles"));
+      await store.requestCheck(site, searchParams.get("table") ?? "", answer);
       collector()?.call(site);
       return {};
     });

@@ -179,7 +179,9 @@ export const fleetCommand: CommandGroup = {
       operands: "SITE TABLE",
       flags: VERIFY_FLAGS,
       examples: {
-        "trivet fleet verify 0421 sale": "never deletes a row; exits with 3 if the two still differ",
+        "trivet fleet verify 0421 sale": "deletes no row; exits with 3 if the two still differ",
+        "trivet fleet verify 0421 sale --doubles drop":
+          "deletes the earlier copies of rows that have returned",
       },
       run: verify,
     },

@@ -1,5 +1,6 @@
 import type { Dialect, Transaction } from "./database.ts";
 import { convertToVersion2 } from "./version-2.ts";
+import { convertToVersion3 } from "./version-3.ts";
 
 export interface Migration {
   statements(dialect: Dialect): readonly string[];
@@ -81,5 +82,24 @@ export const MIGRATIONS: readonly Migration[] = [
       trivet_event: "cause ended_at",
     },
     convert: convertToVersion2,
+  },
+  {
+    statements: ({ types: { integer, blob }, serialKey }) => [
+      // See `doubles.ts`.
+      `CREATE TABLE trivet_purge (site text, name text, began ${integer}, digest text, born ${integer}, key text NOT NULL,
+      PRIMARY KEY (site, name, began, digest, born))`,
+      // See `large-values.ts`. `asked` is NULL once the site has answered for the row's last message.
+      `CREATE TABLE trivet_value (id ${serialKey}, site text NOT NULL, name text NOT NULL, born ${integer} NOT NULL, field text NOT NULL,
+      key text NOT NULL, place text NOT NULL, asked ${integer}, digest text, received ${integer} NOT NULL DEFAULT 0,
+      is_stored ${integer} NOT NULL DEFAULT 0, UNIQUE (site, name, born, field))`,
+      "CREATE INDEX trivet_value_wanted ON trivet_value (site, name, id) WHERE asked IS NOT NULL",
+      `CREATE TABLE trivet_part (value ${integer}, start ${integer}, bytes ${blob} NOT NULL, PRIMARY KEY (value, start))`,
+    ],
+    adds: {
+      trivet_purge: "site name began digest born key",
+      trivet_value: "id site name born field key place asked digest received is_stored",
+      trivet_part: "value start bytes",
+    },
+    convert: convertToVersion3,
   },
 ];

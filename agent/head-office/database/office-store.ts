@@ -7,6 +7,7 @@ import type { Database, Transaction } from "./database.ts";
 import { DAY_MS, HISTORY_DAYS } from "./history.ts";
 import { Intake } from "./intake.ts";
 import { replaceKey, type SiteKeys } from "./replace-key.ts";
+import type { Answer } from "./rows/doubles.ts";
 import type { Refusals } from "./rows/open-tables.ts";
 import { migrate } from "./schema.ts";
 import { SiteStream } from "./site-stream.ts";
@@ -137,8 +138,11 @@ export class OfficeStore {
     });
   }
 
-  /** Makes the next receipt ask the site for a table's checksums. Rejects with `not-found` if the site has never sent that table. */
-  requestCheck(site: string, name: string): Promise<void> {
+  /**
+   * Makes the next receipt ask the site for a table's checksums. With an `answer`, the next batch also settles the rows that may count twice.
+   * Rejects with `not-found` if the site has never sent that table.
+   */
+  requestCheck(site: string, name: string, answer?: Answer): Promise<void> {
     return this.transaction(async (transaction, now) => {
       const stream = (await SiteStream.lock(transaction, [site])).get(site);
       const state = stream?.tables.find(({ table }) => table === asciiLowerCase(name));
@@ -152,6 +156,7 @@ export class OfficeStore {
       // A person may have made room for what was refused. Only a snapshot can show that.
       if (state.problem !== null) state.isStale = true;
       state.isAmbiguous = false;
+      state.answer = answer ?? state.answer;
       state.check ??= { buckets: [], repaired: 0 };
       state.verified = null;
       await SiteStream.save(transaction, [stream], now);

@@ -5,6 +5,7 @@ import type { ReplacedKey } from "../../services/fleet/order.ts";
 import { forgetHistorySince } from "./history.ts";
 import { forgetReferences } from "./keys/reference-index.ts";
 import { FleetTable, type Writing } from "./rows/fleet-table.ts";
+import { forgetAllValues } from "./rows/omitted.ts";
 import { forgetUndoneSince } from "./rows/undone.ts";
 import { addEvents } from "./schema.ts";
 import type { SiteStream } from "./site-stream.ts";
@@ -75,6 +76,8 @@ async function* setAside(writing: Writing, stream: SiteStream, time: string): As
   await forgetHistorySince(transaction, site, time);
   await forgetUndoneSince(transaction, site, time);
   await forgetReferences(transaction, site);
+  await forgetAllValues(transaction, site);
+  await transaction.query(`DELETE FROM trivet_purge WHERE site = ${quoteText(site)}`);
   for (const state of stream.tables) state.indexed = null;
   stream.distrustTables();
   const event = `The site's key was stolen. Set aside ${count(Number(moved), "message")} that had arrived since ${time}.`;

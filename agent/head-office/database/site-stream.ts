@@ -1,10 +1,20 @@
 import type { StreamPosition } from "../../core/store/data/stream.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
-import { type Batch, ID_LIMIT, type Receipt } from "../../services/fleet/private-message.ts";
+import { invariant } from "../../platform/invariant.ts";
+import { count } from "../../platform/text/count.ts";
+import {
+  type Batch,
+  ID_LIMIT,
+  type Receipt,
+  type SentMessage,
+  type ValueRequest,
+} from "../../services/fleet/private-message.ts";
+
 import type { Cells, Transaction } from "./database.ts";
 import { addHistory, type OldVersion, pruneHistory, readValueAt, type SiteValue } from "./history.ts";
 import { type Move, Relations } from "./keys/relations.ts";
 import type { Verified } from "./reports/views.ts";
+import type { Answer } from "./rows/doubles.ts";
 import type { Bookmark } from "./rows/job.ts";
 import { NO_SCHEMA, type Redirects, type SiteSchema } from "./rows/site-schema.ts";
 import type { Span } from "./rows/stored-row.ts";
@@ -44,6 +54,16 @@ export interface TableState {
   indexed: string | null;
   /** True if a join to this table may match the wrong row, until a person has run `trivet fleet verify`. */
   isAmbiguous: boolean;
+  /** The columns of the key in which values of different types have looked alike, such as 1 and '1'. See `showKeys`. */
+  mixed?: readonly string[];
+  /** The number of rows that are marked as doubles. */
+  doubles?: number;
+  /** What a person wants done with those rows, until that is done. */
+  answer?: Answer | undefined;
+  /** True if a row has arrived without its insert since the last whole snapshot. */
+  hasAdded?: boolean;
+  /** Missing unless head office is waiting for large values. They are "unavailable" if the site's release cannot send them. */
+  values?: "wanted" | "unavailable" | undefined;
   /** True if the rows need a snapshot that has not begun yet. */
   isStale: boolean;
   /** The time of a restore, until the end of its snapshot. Otherwise null. */
@@ -68,9 +88,19 @@ export interface TableState {
 }
 
 /** Returns what the site's status says about a table, or null if all is well. */
-export function problemOf({ table, problem, question, isAmbiguous }: TableState): string | null {
-  const ambiguity = `joins to ${table} may be wrong, because the site has reused a key that head office could not replace: see "Joins" in docs/head-office.md`;
-  return problem ?? question ?? (isAmbiguous ? ambiguity : null);
+export function problemOf({
+  table,
+  problem,
+  question,
+  isAmbiguous,
+  doubles = 0,
+  values,
+}: TableState): string | null {
+  const ambiguity = `joins to ${table} may be wrong, because two of its rows show the same key: see "Joins" in docs/head-office.md`;
+  const doubt = `head office may count ${count(doubles, "row")} of ${table} twice: see "Rows that may count twice" in docs/head-office.md`;
+  const lack = `the large values of ${table} do not reach head office until the site has a newer release of Trivet`;
+  const others = [doubles > 0 && doubt, isAmbiguous && ambiguity, values === "unavailable" && lack];
+  return problem ?? question ?? others.find((each) => each !== false) ?? null;
 }
 
 export interface TimelineState {
@@ -83,6 +113,17 @@ export interface TimelineState {
   newest: readonly [id: number, at: number] | null;
   /** True if `trivet_held` has messages of this timeline. */
   isHeld: boolean;
+  /** The site's transaction to which the last applied message belongs. */
+  transaction?: SiteTransaction;
+}
+
+export interface SiteTransaction {
+  /** The time of its messages. */
+  readonly at: number;
+  /** The id of its first message. */
+  readonly id: number;
+  /** True once it has deleted a row of a table whose purged rows are kept. */
+  hasPurged: boolean;
 }
 
 /** One site's row of `trivet_stream`, for the time of one transaction. */
@@ -96,6 +137,8 @@ export class SiteStream {
   readonly created: { tables: number; columns: number };
   /** The ids of the site's keys, oldest first. The last one is current. */
   readonly keys: string[];
+  /** What the receipt of this transaction asks for. It is not stored. */
+  wantedValues: readonly ValueRequest[] = [];
   /** In the order in which they became known. */
   #timelines: TimelineState[];
   #tables: readonly TableState[];
@@ -224,6 +267,14 @@ export class SiteStream {
     return { state, isNew: this.#timelines.length > 1 };
   }
 
+  /** Returns the transaction of the message that is applied next. The messages of a transaction follow each other, and have one time. */
+  transactionOf(timeline: string, { id, at }: SentMessage): SiteTransaction {
+    const state = this.#timelines.find((each) => each.timeline === timeline);
+    invariant(state !== undefined, "a message is of an unknown timeline");
+    if (state.transaction?.at !== at) state.transaction = { at, id, hasPurged: false };
+    return state.transaction;
+  }
+
   /** Combines a timeline and a message's id into one number, which is unique for the site. It is negative for an unknown timeline. */
   positionOf({ timeline, id }: StreamPosition): number {
     return (
@@ -274,6 +325,7 @@ export class SiteStream {
       positions: outcome === "gap" || previous === null ? this.#timelines.slice(-RECEIPT_TIMELINES_MAX) : [],
       scans: scans.slice(first, first + SCANS_MAX),
       problem: worst ? problemOf(worst) : null,
+      ...(this.wantedValues.length > 0 && { values: this.wantedValues }),
     };
   }
 }

@@ -1,7 +1,7 @@
 import { createHash, type KeyObject } from "node:crypto";
 import { isDeepStrictEqual, promisify } from "node:util";
 import { brotliCompress, brotliDecompressSync, constants } from "node:zlib";
-import { BUCKETS } from "../../core/store/data/row-change.ts";
+import { BUCKETS, type Row } from "../../core/store/data/row-change.ts";
 import {
   ANCESTORS_MAX,
   STREAM_POSITION,
@@ -63,6 +63,39 @@ export interface Batch extends Pick<Timeline, "ancestors"> {
   /** See `SendConfig["columns"]`. */
   readonly columns?: ReadonlyMap<string, string> | undefined;
   readonly messages: readonly SentMessage[];
+  /** The answers to `Receipt.values`, which were read before the messages. It is missing if the site cannot send any. */
+  readonly parts?: readonly ValuePart[] | undefined;
+}
+
+/** The size of each part of a value but its last. */
+export const PART_BYTES = 32 * 1024;
+/** A receipt asks for at most this many values. */
+export const VALUES_MAX = 16;
+
+/** Where a site has a value. `table` is in lower case, and the rest is as in a `RowChange`. */
+export type ValuePlace = {
+  readonly table: string;
+  readonly column: string;
+  readonly key: Row;
+  readonly rowid?: number | bigint | undefined;
+};
+
+/** Asks for a value that a message has omitted. */
+export interface ValueRequest {
+  readonly id: number;
+  /** Changes with each message about the value's row. */
+  readonly asked: number;
+  /** A `ValuePlace` as JSON, which may have 64-bit integers. */
+  readonly place: string;
+  /** Head office has the first `offset` bytes of the value with this SHA-256, or none if it is null. */
+  readonly digest: string | null;
+  readonly offset: number;
+}
+
+/** The bytes of a value from `offset` on. There are none if head office has them all. `digest` is null if the site has no such value. */
+export interface ValuePart extends Omit<ValueRequest, "place"> {
+  readonly size: number;
+  readonly base64: string;
 }
 
 /** What the collector tells a site about one batch. */
@@ -82,6 +115,8 @@ export interface Receipt {
   readonly scans: readonly { readonly table: string; readonly buckets: readonly number[] | null }[];
   /** The reason why head office's tables may be wrong about this site, or null. The site adds it to its report. */
   readonly problem: string | null;
+  /** The large values that the collector wants. It is missing if there are none. */
+  readonly values?: readonly ValueRequest[] | undefined;
 }
 
 const OUTCOMES = ["stored", "gap", "diverged"] as const;
@@ -101,6 +136,13 @@ const SENT_MESSAGE = where(
   "one payload",
   (message) => (message.text === null) !== (message.hex === undefined),
 );
+const digest = nullable(where(text, "a digest", (found) => /^[\w-]{43}$/.test(found)));
+const OF_VALUE = { id: uint, asked: uint, digest, offset: uint };
+const PARTS = where(
+  list(object<ValuePart>({ ...OF_VALUE, size: uint, base64: text })),
+  "a short list",
+  ({ length }) => length <= 2 * VALUES_MAX,
+);
 const BATCH = json(
   where(
     object<Batch>({
@@ -115,6 +157,7 @@ const BATCH = json(
       keepPurged: list(text),
       columns: optional(mapOf(text)),
       messages: list(SENT_MESSAGE),
+      parts: optional(PARTS),
     }),
     "messages in order",
     ({ messages, last }) => messages.every(({ id }, nth) => id > (messages[nth - 1]?.id ?? 0) && id <= last),
@@ -127,6 +170,7 @@ const RECEIPT = json(
     positions: list(STREAM_POSITION),
     scans: list(object({ table: text, buckets: nullable(list(bucket)) })),
     problem: nullable(text),
+    values: optional(list(object<ValueRequest>({ ...OF_VALUE, place: text }))),
   }),
 );
 

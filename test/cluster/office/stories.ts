@@ -142,14 +142,15 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
       "INSERT INTO stock VALUES ('max', 9223372036854775807, 9e999, 1e300, 'text'), ('none', 'n/a', NULL, NULL, x''), (CAST(x'fe' AS TEXT), 7, 0, 0, 0)",
     );
     await until(TOTAL, "12000");
+    await until("SELECT max(length(till)) FROM sale", "198000");
     t.strictSame(
       await company.rows(
-        "SELECT till, _odd FROM sale WHERE site = '0421' AND cents IN (100, 200, 600) AND id BETWEEN 1 AND 4 ORDER BY id",
+        "SELECT substr(till, 1, 10), _odd FROM sale WHERE site = '0421' AND cents IN (100, 200, 600) AND id BETWEEN 1 AND 4 ORDER BY id",
       ),
       [
-        'a\ufffd {"till":{"hex":"61ff"}}',
-        'a\ufffdb {"till":{"hex":"610062"}}',
-        '- {"till":{"omitted":198000}}',
+        `x'61ff' {"till":{"hex":"61ff"}}`,
+        `x'610062' {"till":{"hex":"610062"}}`,
+        '0000000000 {"till":{"omitted":198000}}',
       ],
     );
     t.strictSame(

@@ -6,11 +6,15 @@ import { STREAM_LIMITS } from "../../../agent/core/store/data/limits.ts";
 import type { Database } from "../../../agent/head-office/database/database.ts";
 import type { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
 import { openPostgres } from "../../../agent/head-office/database/postgres.ts";
+import type { Answer } from "../../../agent/head-office/database/rows/doubles.ts";
+import { problemOf, SiteStream } from "../../../agent/head-office/database/site-stream.ts";
 import { openSqliteFile } from "../../../agent/head-office/database/sqlite-file.ts";
+import { FORMAT } from "../../../agent/platform/encoding/format.ts";
 import { type Batch, STORED } from "../../../agent/services/fleet/private-message.ts";
+import { ValueReader } from "../../../agent/services/fleet/site/value-reader.ts";
 import { Postgres } from "../postgres.ts";
 import { load } from "../store/load-database.ts";
-import { StoreNode } from "../store/store-node.ts";
+import { commandEntry, StoreNode, timeOf } from "../store/store-node.ts";
 import { messagesOf, scan, streamEntry } from "../store/stream-node.ts";
 import { DEADLINE_MS } from "../until.ts";
 
@@ -34,15 +38,23 @@ export class WiredSite {
   /** The shortest slice interrupts head office's work wherever that is possible. */
   sliceMs = 0;
   keys: Parameters<OfficeStore["replaceKey"]>[1] = { keyId: "first", replaced: [] };
+  /** False makes this a site of a release that cannot send large values. */
+  sendsValues = true;
+  /** The bytes of large values that have travelled. */
+  valueBytes = 0;
+  readonly #values: ValueReader;
   readonly #node: StoreNode;
-  readonly #office: OfficeStore;
+  office: OfficeStore;
   #sent = 0;
   #receipt = STORED;
 
   private constructor(site: string, node: StoreNode, office: OfficeStore) {
     this.site = site;
     this.#node = node;
-    this.#office = office;
+    this.office = office;
+    this.#values = new ValueReader({
+      query: (query) => node.store.query(query, { timeoutMs: DEADLINE_MS }),
+    });
   }
 
   static async open(
@@ -68,6 +80,20 @@ export class WiredSite {
     await this.#node.applyNext(streamEntry({ kind: "configure", tables, ...STREAM_LIMITS }));
   }
 
+  /** Resolves with the problem of one table, which those of other tables may hide in the status. */
+  async problemOf(table: string): Promise<string | null> {
+    const stream = await this.office.read((each) => SiteStream.read(each, [this.site]));
+    const state = stream.get(this.site)?.stateOf(table);
+    return state ? problemOf(state) : null;
+  }
+
+  /** Raises the site's format, as its leader does once all boxes have run this release for a while. */
+  async upgrade(): Promise<void> {
+    await this.#node.applyNext((index) =>
+      commandEntry(index, { kind: "upgrade", timeMs: timeOf(index), format: FORMAT }),
+    );
+  }
+
   /** Runs the statements as one transaction. */
   async execute(...statements: readonly string[]): Promise<void> {
     const failure = (await this.#node.execute(statements, true)).find(({ kind }) => kind === "error");
@@ -83,8 +109,13 @@ export class WiredSite {
 
   /** Queries head office. Resolves with each row as one text, as `Company.rows` does. */
   async rows(sql: string): Promise<readonly string[]> {
-    const found = await this.#office.transaction(({ query }) => query(sql));
+    const found = await this.office.transaction(({ query }) => query(sql));
     return found.map((row) => row.map((cell) => cell ?? "-").join(" "));
+  }
+
+  /** Like `rows`, but queries the site. */
+  async ownRows(sql: string): Promise<readonly string[]> {
+    return (await this.#node.rows(sql)).map((row) => row.map((cell) => cell ?? "-").join(" "));
   }
 
   /** Makes the unsent messages vanish, as an overflow of the stream does. */
@@ -94,6 +125,11 @@ export class WiredSite {
 
   /** Sends the unsent messages, in one batch for each timeline. */
   async send(): Promise<void> {
+    const tables = [...this.#node.store.schema.captured.keys()];
+    const parts = this.sendsValues
+      ? await this.#values.answer(this.#receipt.values ?? [], tables)
+      : undefined;
+    for (const { base64 } of parts ?? []) this.valueBytes += Buffer.byteLength(base64, "base64");
     const { timelines } = await this.#progress();
     const unsent = await messagesOf(this.#node, this.#sent);
     for (const [nth, { id: timeline, after, ancestors }] of timelines.entries()) {
@@ -103,23 +139,34 @@ export class WiredSite {
         .filter(({ id }) => after < id && id <= last)
         .map(({ id, atMs, topic, payload }) => ({ id, at: atMs, topic, text: payload }));
       if (messages.length === 0 && next) continue;
-      const usual = { previous: null, isPartial: false, backlog: 0, keepPurged: [] };
+      const usual = { previous: null, isPartial: false, backlog: next ? 1 : 0, keepPurged: [], parts };
       await this.#store({ ...usual, ...this.header, timeline, ancestors, last, messages });
       this.#sent = last;
     }
+  }
+
+  /** Settles the rows that may count twice, as `trivet fleet verify --doubles` does. Unlike that, it leaves any other problem. */
+  async answer(table: string, answer: Answer): Promise<void> {
+    await this.settle();
+    await this.office.transaction(async (transaction, now) => {
+      const streams = [...(await SiteStream.lock(transaction, [this.site])).values()];
+      for (const stream of streams) stream.stateOf(table).answer = answer;
+      await SiteStream.save(transaction, streams, now);
+    });
+    await this.settle();
   }
 
   async scan(table: string): Promise<void> {
     await scan(this.#node, table);
   }
 
-  /** Sends all messages, and all snapshots that either end wants. */
+  /** Sends all messages, and all snapshots and large values that either end wants. */
   async settle(): Promise<void> {
     for (;;) {
       await this.send();
       const { scanned } = await this.#progress();
       const wanted = this.#receipt.scans.filter(({ table }) => this.#node.store.schema.captured.get(table));
-      if (scanned.length + wanted.length === 0) return;
+      if (scanned.length + wanted.length === 0 && !this.#receipt.values) return;
       for (const { table, buckets } of wanted.filter(({ table }) => !scanned.includes(table)))
         await this.#node.applyNext(
           streamEntry(buckets ? { kind: "check", table, buckets } : { kind: "reset", table }),
@@ -130,7 +177,7 @@ export class WiredSite {
 
   async #store(batch: Batch): Promise<void> {
     for (;;) {
-      const { outcomes } = await this.#office.store(
+      const { outcomes } = await this.office.store(
         [{ site: this.site, keys: this.keys, batch }],
         this.sliceMs,
       );

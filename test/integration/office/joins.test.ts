@@ -138,7 +138,7 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
           "DELETE FROM invoice",
           "INSERT INTO invoice VALUES (1, 7)",
         );
-        await shop.settle();
+        await shop.answer("invoice", "keep");
         t.match(shop.problem, "joins to invoiceline may be wrong");
       },
     );
@@ -201,8 +201,9 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         ];
         const shop = await open(t, schema, [table]);
         const add = `INSERT INTO ${table} SELECT id FROM product`;
-        await shop.execute(add, `DELETE FROM ${table}`, add);
-        await shop.settle();
+        await shop.execute(add, `DELETE FROM ${table}`);
+        await shop.execute(add);
+        await shop.answer(table, "keep");
         t.match(shop.problem, `joins to ${table} may be wrong`);
       }
     });
@@ -222,7 +223,7 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         await shop.settle();
         t.equal(shop.problem, null);
         await shop.execute(add(1));
-        await shop.settle();
+        await shop.answer(parent, "keep");
         t.match(shop.problem, `joins to ${parent} may be wrong`);
         await office.requestCheck(shop.site, parent);
         await shop.settle();

@@ -286,6 +286,11 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         "not an older gone row, if the row was corrected after the backup",
       );
 
+      await play("tied", "a", {}, [...snapshot(1), ...snapshot(3, bill("snapshot", 11, 9))]);
+      await play("tied", "b", { a: 2 }, [...snapshot(1), ...snapshot(3, bill("snapshot", 22, 9))]);
+      const tie = await play("tied", "c", { a: 2, b: 3 }, snapshot(1, bill("snapshot", 33, 9)));
+      t.match(tie?.problem, "cannot tell some rows of bill apart", "a tie is a problem");
+
       const purge = { op: "delete", key: { id: 1 } };
       await play("undone", "a", {}, [
         ...snapshot(1),

@@ -1,5 +1,8 @@
+import { execFileSync } from "node:child_process";
 import { hash } from "node:crypto";
-import { t } from "tap";
+import { chmodSync } from "node:fs";
+import { join } from "node:path";
+import { type Test, t } from "tap";
 import { type Dialect, VALUE_TYPES } from "../../../agent/head-office/database/database.ts";
 import { MIGRATIONS } from "../../../agent/head-office/database/migrations.ts";
 import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
@@ -8,11 +11,13 @@ import { readFleetView, readSiteView } from "../../../agent/head-office/database
 import { openSqliteFile } from "../../../agent/head-office/database/sqlite-file.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { openOldOffice } from "../../fixtures/53a7e0c1/open.ts";
+import { newDirectory } from "../../harness/bundle.ts";
 import { ENGINES } from "../../harness/fleet/company.ts";
 import { changesOf } from "../../harness/fleet/thief.ts";
+import { Postgres } from "../../harness/postgres.ts";
 
 /** Users' databases have run these migrations. Add the hash of a new one, and never change a line. */
-const RELEASED = ["d93a67d97f021ccf", "e043c5523b8b2e22"];
+const RELEASED = ["d93a67d97f021ccf", "e043c5523b8b2e22", "8e0f1c75848f92b1"];
 
 t.test("a released migration never changes", async (t) => {
   const types = Object.fromEntries(VALUE_TYPES.map((type) => [type, `<${type}>`]));
@@ -100,14 +105,6 @@ for (const engine of ENGINES)
       t.strictSame(await rows("SELECT cents FROM sale WHERE id < 0"), ["100"], "the purged row has made way");
     });
 
-    await t.test("the schema that fe4f2127 calls version 1 is left as it is", async (t) => {
-      await query("UPDATE trivet_schema SET version = 1");
-      const stream = await query("SELECT * FROM trivet_stream");
-      await startCollector();
-      t.strictSame(await query("SELECT * FROM trivet_stream"), stream);
-      t.strictSame(await rows("SELECT version FROM trivet_schema"), ["1"]);
-    });
-
     await t.test("a later or a damaged schema is refused", async (t) => {
       await query("UPDATE trivet_schema SET version = 99");
       await t.rejects(startCollector(), /A newer release/);
@@ -116,3 +113,62 @@ for (const engine of ENGINES)
       await t.rejects(startCollector(), { code: "cannot-start", message: /trivet_table\.name is missing/ });
     });
   });
+
+for (const engine of ENGINES)
+  await t.test(`the database of fe4f2127, which calls its schema version 1: ${engine}`, async (t) => {
+    const directory = newDirectory("office");
+    const archive = join(import.meta.dirname, "../../fixtures/fe4f2127/fleet.tar.gz");
+    const members = ["--wildcards", "desk/head-office.db*", "head-office.sql"];
+    execFileSync("tar", [
+      "--extract",
+      "--no-same-owner",
+      "--file",
+      archive,
+      "--directory",
+      directory,
+      ...members,
+    ]);
+    const database =
+      engine === "SQLite"
+        ? await openSqliteFile(join(directory, "desk/head-office.db"))
+        : await loadDump(t, directory);
+    const query = (sql: string) => database.transaction(({ query }) => query(sql));
+    const [[fleet] = []] = await query("SELECT fleet FROM trivet_schema");
+    const [[site, timelines] = []] = await query("SELECT site, timelines FROM trivet_stream");
+    const { timeline, id } = JSON.parse(`${timelines}`).at(-1);
+    const sales = () => query("SELECT id, cents, purged_at, gone_at, _key, _born FROM sale ORDER BY _born");
+    const before = await sales();
+    await query("ALTER TABLE sale ADD COLUMN _key_types text");
+    await query(`UPDATE sale SET _key_types = 'own', _odd = '{"photo":{"omitted":70000}}' WHERE id = 1`);
+
+    const store = new OfficeStore(database, `${fleet}`, systemClock, 100_000);
+    await store.store([]);
+    t.strictSame(await sales(), before);
+    t.strictSame(await query("SELECT _key_types_, _key_types FROM sale WHERE id = 1"), [["own", null]]);
+
+    const batch = {
+      timeline,
+      ancestors: [],
+      previous: { timeline, id },
+      isPartial: false,
+      backlog: 0,
+      keepPurged: ["sale"],
+      ...changesOf("sale", id + 1, [{ op: "update", key: { id: 1 }, row: { id: 1, cents: 7 } }]),
+    };
+    const { outcomes } = await store.store([{ site: `${site}`, keys: { keyId: "a", replaced: [] }, batch }]);
+    t.strictSame(await query("SELECT cents FROM sale WHERE id = 1"), [["7"]], "a message finds its row");
+    t.strictSame(
+      outcomes[0]?.receipt?.scans,
+      [{ table: "sale", buckets: null }],
+      "large values are asked for",
+    );
+  });
+
+async function loadDump(t: Test, directory: string) {
+  const disk = newDirectory("database");
+  chmodSync(disk, 0o755);
+  const postgres = await Postgres.start(join(disk, "postgres"));
+  t.teardown(() => postgres.kill("SIGQUIT"));
+  await postgres.run("psql", "--set=ON_ERROR_STOP=1", `--file=${join(directory, "head-office.sql")}`);
+  return openPostgres(new URL(postgres.url));
+}

@@ -1,4 +1,5 @@
 import { PAGE_ROWS } from "../history.ts";
+import { unmarkDouble } from "../rows/doubles.ts";
 import type { FleetTable } from "../rows/fleet-table.ts";
 import type { OpenTables } from "../rows/open-tables.ts";
 import type { Source } from "../rows/source.ts";
@@ -69,6 +70,8 @@ function follow(
     const move = moves.get(targetOf(link, shownIn(row, link.columns)));
     if (!move?.to || row.changed >= move.before) continue;
     moved = { ...moved, shown: showing(moved, link.columns, move.to) };
+    // Its parent is not the one that has its key now, so the row that resembles it is another one too.
+    if (source.isSure(link.parent)) moved = unmarkDouble(moved);
     before = Math.max(before, move.before);
   }
   if (moved === row) return null;

@@ -68,6 +68,22 @@ export async function takeReferrers(
   }));
 }
 
+/** True if a row that was made after the site's restored backup refers to one of these `rows`. */
+export async function hasLaterReferrer(
+  { queryEach }: Transaction,
+  { site, table, layout, history }: Source,
+  rows: readonly StoredRow[],
+): Promise<boolean> {
+  const isOwn = history.map(([first, last]) => `born BETWEEN ${first} AND ${last}`).join(" OR ");
+  const found = await queryEach(
+    (v) =>
+      `SELECT 1 FROM ${v} JOIN trivet_reference ON site = c0 AND target = c1 WHERE NOT (${isOwn}) LIMIT 1`,
+    ["text", "text"],
+    rows.map((row) => [site, targetOf({ parent: table, unique: null }, shownIn(row, layout.key))]),
+  );
+  return found.length > 0;
+}
+
 export async function forgetReferences({ query }: Transaction, site: string): Promise<void> {
   await query(`DELETE FROM trivet_reference WHERE site = ${quoteText(site)}`);
 }

@@ -27,6 +27,7 @@ export interface Move {
 interface Table {
   readonly table: string;
   readonly schema: SiteSchema;
+  readonly mixed?: readonly string[];
 }
 
 /** Returns a short text that identifies what a reference points to. */
@@ -41,10 +42,12 @@ export function targetOf(
 export class Relations<State extends Table = Table> {
   /** Parents come before their children, as far as there is no cycle. */
   readonly tables: readonly State[];
+  readonly #byTable: ReadonlyMap<string, State>;
   readonly #from = new Map<string, Link[]>();
   readonly #to = new Map<string, Link[]>();
 
   constructor(states: readonly State[]) {
+    this.#byTable = new Map(states.map((state) => [state.table, state]));
     const byName = new Map(states.map((state) => [tableNameOf(state.table), state]));
     const [seen, sorted] = [new Set<State>(), [] as State[]];
     const visit = (child: State): void => {
@@ -68,6 +71,19 @@ export class Relations<State extends Table = Table> {
 
   to(parent: string): readonly Link[] {
     return this.#to.get(parent) ?? [];
+  }
+
+  /** True if the column is one of `TableState.mixed`, or refers to one. `seen` ends a cycle. */
+  isMixed(table: string, column: string, seen = new Set<string>()): boolean {
+    if (this.#byTable.get(table)?.mixed?.includes(column)) return true;
+    const name = `${table}.${column}`;
+    if (seen.has(name)) return false;
+    seen.add(name);
+    return this.from(table).some(({ parent, columns, unique }) => {
+      const schema = this.#byTable.get(parent)?.schema;
+      const target = schema && !unique ? Layout.of(schema).key[columns.indexOf(column)] : undefined;
+      return target !== undefined && this.isMixed(parent, target, seen);
+    });
   }
 
   /** True if a column's name, such as `sale_id`, suggests a foreign key to this table that the site has not declared. */

@@ -6,7 +6,7 @@ import { type Move, targetOf } from "./relations.ts";
 /**
  * A site may use a key again once its row is purged or gone. Head office still has that *former* row, so a join on the key would match both.
  * Therefore the former row is *displaced*: it shows a substitute key from then on. The former rows that refer to it follow, as with ON UPDATE
- * CASCADE. A current row always shows the site's values, so if a restore brings a row back, its key and its children move back.
+ * CASCADE. A current row never gives way, so if a restore brings a row back, its key and its children move back.
  *
  * A row is displaced at once. Its children may be many, and may have messages that are still queued, so they follow later, by a `Move`.
  */
@@ -50,14 +50,15 @@ export function displace(source: Source, row: StoredRow, before: number): void {
   const to = substitute(source, from, 2n * BigInt(row.born));
   // A row that is gone was never on this timeline, so nothing that has happened here can mean it.
   moveChildren(source, from, to, row.goneAt === null ? before : (history.at(-1)?.[0] ?? before));
-  source.onDisplaced(to !== null);
+  // Nothing joins a key that has NULL.
+  if (!from.includes(null)) source.onDisplaced(to !== null);
   Object.assign(row, { isDisplaced: true, shown: to ? showing(row, layout.key, to) : row.shown });
 }
 
 /** Call this if `row` takes a key that no former row has. An earlier one may have been deleted, while its children were kept. */
 export function displaceOrphans(source: Source, row: StoredRow, before: number): void {
   if (source.relations.to(source.table).length === 0) return;
-  const from = source.layout.key.map((column) => row.values.get(column) ?? null);
+  const from = shownIn(row, source.layout.key);
   moveChildren(source, from, substitute(source, from, 2n * BigInt(row.born) + 1n), before);
 }
 

@@ -168,7 +168,8 @@ function toLine([site, health, state, document, agent, problems]: Cells): SiteLi
 
 function toTableView(state: TableState): TableView {
   const { table, isStale, snapshot, check, verified } = state;
-  const idle = check === null ? "up to date" : "verifying";
+  const unchecked = state.values === "wanted" ? "receiving large values" : "up to date";
+  const idle = check === null ? unchecked : "verifying";
   return {
     table,
     state: isStale ? "waiting for a snapshot" : snapshot ? "receiving a snapshot" : idle,

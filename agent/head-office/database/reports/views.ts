@@ -85,7 +85,12 @@ export interface SiteView extends SiteLine {
 
 export interface TableView {
   readonly table: string;
-  readonly state: "up to date" | "waiting for a snapshot" | "receiving a snapshot" | "verifying";
+  readonly state:
+    | "up to date"
+    | "waiting for a snapshot"
+    | "receiving a snapshot"
+    | "receiving large values"
+    | "verifying";
   readonly problem: string | null;
   readonly verified: Verified | null;
 }

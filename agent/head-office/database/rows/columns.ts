@@ -20,6 +20,7 @@ export const OWN_COLUMNS = {
   _shown: "text",
   _displaced: "integer",
   _stored_at: "time",
+  _key_types: "text",
 } as const satisfies Record<string, ColumnType>;
 
 /** A site's column with such a name gets one more underscore. The last six are PostgreSQL's system columns. */
@@ -88,7 +89,12 @@ export function approximate(value: PlainValue, type: ColumnType): Cell {
   if (isRichType(type)) return typeof value === "string" ? RICH_TYPES[type].parse(value) : null;
   if (typeof value === "string" && NUMBER.test(value)) return toCell(String(Number(value)), type) ?? null;
   const isBytes = typeof value === "object" && value !== null && "hex" in value;
-  return type === "text" && isBytes ? storable(Buffer.from(value.hex, "hex").toString()) : null;
+  return type === "text" && isBytes ? toBlobLiteral(value.hex) : null;
+}
+
+/** Returns bytes as text, in a form in which no two look alike. */
+export function toBlobLiteral(hex: string): string {
+  return `x'${Buffer.from(hex, "hex").toString("hex")}'`;
 }
 
 /** True if a column of this type shows all that `value` means, although perhaps in another form. */

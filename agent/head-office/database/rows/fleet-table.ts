@@ -1,6 +1,5 @@
 import {
   type Column,
-  keyOf,
   type PlainValue,
   type Row,
   type RowChange,
@@ -10,13 +9,33 @@ import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { type Cells, type ColumnType, type Transaction, VALUE_TYPES } from "../database.ts";
 import { addHistory, PAGE_ROWS, takeRowsAt } from "../history.ts";
-import { addReferences, referencesOf } from "../keys/reference-index.ts";
-import { columnNameOf, columnTypeOf, isJunk, isMisfit, OWN_COLUMNS } from "./columns.ts";
+import { addReferences, hasLaterReferrer, referencesOf } from "../keys/reference-index.ts";
+import { keysOf, showKeys } from "../keys/row-key.ts";
+import { approximate, columnNameOf, columnTypeOf, isJunk, isMisfit, OWN_COLUMNS, toCell } from "./columns.ts";
+import {
+  addPurges,
+  forgetEarlierPurges,
+  isDouble,
+  isJustPurged,
+  markDouble,
+  type Sourced,
+  takeRenumbered,
+} from "./doubles.ts";
 import type { Job, Pass, RowPlace } from "./job.ts";
+import {
+  addWishes,
+  forgetValues,
+  isOmittedIn,
+  mayBeLarge,
+  omittedIn,
+  omittedSize,
+  toWishes,
+} from "./omitted.ts";
+import { isRichType } from "./rich-types.ts";
 import { decodeVersion, encodeVersion, fromCells, type TypedColumns, toCells } from "./row-cells.ts";
 import { RowSet } from "./row-set.ts";
 import type { Source } from "./source.ts";
-import type { RowVersion, StoredRow } from "./stored-row.ts";
+import { type Content, isCurrent, type RowVersion, type StoredRow } from "./stored-row.ts";
 import { addUndone, findUndone } from "./undone.ts";
 
 /** PostgreSQL allows 1,600 columns in a table, and SQLite 2,000. */
@@ -34,6 +53,15 @@ export interface Writing {
   readonly onWritten: (site: string, cells: Cells) => void;
 }
 
+/** Returns the condition for one row. */
+export function isAt(site: string, [key, born]: RowPlace): string {
+  return `site = ${quoteText(site)} AND _key = ${quoteText(key)} AND _born = ${born}`;
+}
+
+function lastOfEachSite(sources: readonly Source[]): Iterable<Source> {
+  return new Map(sources.map((source) => [source.site, source])).values();
+}
+
 /**
  * A table at head office with the rows of all sites, for the time of one transaction. It collects changes, and writes them in bulk. Every
  * change goes through `write`, which keeps the old version in the history. A method that takes a `Job` may be interrupted.
@@ -41,7 +69,7 @@ export interface Writing {
 export class FleetTable {
   /** The name as SQL. */
   readonly sqlName: string;
-  readonly #name: string;
+  readonly name: string;
   readonly #writing: Writing;
   readonly #transaction: Transaction;
   /** The sites' columns. One whose type a person has changed to something unknown is null, and is treated as if it were missing. */
@@ -54,7 +82,7 @@ export class FleetTable {
 
   private constructor(writing: Writing, name: string, columns: ReadonlyMap<string, ColumnType | null>) {
     this.sqlName = quoteName(name);
-    this.#name = name;
+    this.name = name;
     this.#writing = writing;
     this.#transaction = writing.transaction;
     this.#columns = new Map([...columns].filter(([column]) => !Object.hasOwn(OWN_COLUMNS, column)));
@@ -78,14 +106,15 @@ export class FleetTable {
       ...columns.map((column) => [columnNameOf(column.name), columnTypeOf(column.type)] as const),
       ...Object.entries(rest),
     ]);
-    const definitions = [...types].map(
-      ([column, type]) => `${quoteName(column)} ${transaction.dialect.types[type]}`,
-    );
     await transaction.lockSchema();
-    await transaction.query(
-      `CREATE TABLE IF NOT EXISTS ${quoteName(name)} (${definitions}, PRIMARY KEY (site, _key, _born))`,
-    );
+    await transaction.query(`CREATE TABLE IF NOT EXISTS ${FleetTable.define(transaction, name, types)}`);
     await transaction.query(`INSERT INTO trivet_table VALUES (${quoteText(name)}) ON CONFLICT DO NOTHING`);
+  }
+
+  /** Returns the SQL after CREATE TABLE. */
+  static define({ dialect }: Transaction, name: string, types: ReadonlyMap<string, ColumnType>): string {
+    const definitions = [...types].map(([column, type]) => `${quoteName(column)} ${dialect.types[type]}`);
+    return `${quoteName(name)} (${definitions}, PRIMARY KEY (site, _key, _born))`;
   }
 
   /** Resolves with the tables that the collector has created, and that still exist. */
@@ -128,13 +157,13 @@ export class FleetTable {
     await this.flush();
     await lockSchema();
     // Another collector may have added some in the meantime.
-    for (const [column, type] of (await columnsOf(this.#name)) ?? [])
+    for (const [column, type] of (await columnsOf(this.name)) ?? [])
       if (!Object.hasOwn(OWN_COLUMNS, column)) this.#columns.set(column, type);
     let count = 0;
     for (const column of columns) {
       if (!isMissing(column) || count >= countMax || this.#columns.size >= COLUMNS_MAX) continue;
       const [added, type] = [columnNameOf(column.name), columnTypeOf(column.type)];
-      await addColumn(this.#name, added, type);
+      await addColumn(this.name, added, type);
       // The database may have used a more general type.
       this.#columns.set(added, VALUE_TYPES.find((each) => types[each] === types[type]) ?? type);
       count += 1;
@@ -151,21 +180,33 @@ export class FleetTable {
   /** Applies the queued changes, with one statement each to read, delete and write their rows. */
   async flush(): Promise<void> {
     if (this.#queue.length === 0) return;
-    const changes = this.#queue.map(([source, change]) => {
-      const key = keyOf(change.key, change.key);
-      return { source, change, key, newKey: change.op === "update" ? keyOf(change.row, change.key) : key };
-    });
+    const changes = this.#queue.map(([source, change]) => ({ source, change, keys: keysOf(change) }));
     this.#queue = [];
-    const keys = changes.flatMap(({ source, key, newKey }) =>
-      [key, newKey].map((each) => [source.site, each] as const),
+    const wanted = changes.flatMap(({ source, keys }) =>
+      keys.map(({ text }) => [source.site, text] as const),
     );
-    const rows = new RowSet(await this.#load(keys), this.#writing.now);
-    for (const { source, change, key, newKey } of changes) {
+    const rows = new RowSet(await this.#load(wanted), this.#writing.now);
+    const lastChanges = new Map<StoredRow, readonly [Source, Exclude<RowChange, { op: "delete" }>]>();
+    for (const { source, change, keys } of changes) {
       if (change.op === "delete")
-        rows.delete(change.replaced ? { ...source, keepsPurged: false } : source, key);
-      else rows.put(source, change.op, [key, newKey], this.#toValues(source, change.row));
+        rows.delete(change.replaced ? { ...source, keepsPurged: false } : source, keys[0]);
+      else
+        lastChanges.set(rows.put(source, change.op, keys, this.#toContent(source, change.row)), [
+          source,
+          change,
+        ]);
     }
     await this.write([...rows.changed]);
+    const wishes = [...lastChanges].flatMap(([row, [source, change]]) =>
+      isCurrent(row) && !row.isDeleted ? toWishes(source, change, row, (column) => this.typeOf(column)) : [],
+    );
+    for (const wish of wishes) this.#writing.onWritten(`${wish[0]}`, wish);
+    await addWishes(this.#transaction, wishes);
+    await this.#markRenumbered(rows);
+    for (const source of lastOfEachSite(changes.map(({ source }) => source))) {
+      await this.#checkRichKeys(source);
+      await this.#checkRestoredParents(source, rows.added);
+    }
   }
 
   /** Writes rows that a restore has made current again. They take their keys back. */
@@ -176,7 +217,9 @@ export class FleetTable {
       found.filter(({ born }) => !births.has(born)),
       this.#writing.now,
     );
-    for (const row of returned) rows.reinstate(source, row);
+    // The values have lost their types, but a snapshot follows.
+    for (const row of returned)
+      rows.reinstate(source, row, this.#showKeys(source, Object.fromEntries(row.values)));
     await this.write([...rows.changed]);
   }
 
@@ -189,9 +232,9 @@ export class FleetTable {
     if (deleted.length === DELETED_ROWS) return true;
     // This stays within one step, because each step begins with a scan of the site's rows.
     for (let page = 0; page < RESTORED_PAGES; page++) {
-      const versions = await takeRowsAt(this.#transaction, site, this.#name, time);
+      const versions = await takeRowsAt(this.#transaction, site, this.name, time);
       if (versions === null) return false;
-      await this.#put(versions.map(decodeVersion));
+      await this.put(versions.map(decodeVersion));
     }
     return true;
   }
@@ -259,10 +302,15 @@ export class FleetTable {
   async write(rows: readonly StoredRow[]): Promise<void> {
     const { now, onWritten } = this.#writing;
     const replaced = rows.flatMap(({ stored }) => stored ?? []);
-    const versions = replaced.map((row) => ({ ...row, name: this.#name, content: encodeVersion(row) }));
+    const versions = replaced.map((row) => ({ ...row, name: this.name, content: encodeVersion(row) }));
     for (const { site, content } of versions) onWritten(site, [content]);
     await addHistory(this.#transaction, versions, now);
     await this.#keepUndone(rows);
+    for (const row of rows) {
+      const change =
+        Number(!row.isDeleted && isDouble(row)) - Number(row.stored !== null && isDouble(row.stored));
+      if (change !== 0) this.#sourceOf(row).onDoubles(change);
+    }
     await this.#transaction.queryEach(
       (v) => `DELETE FROM ${this.sqlName} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
       ["text", "text", "integer"],
@@ -270,8 +318,35 @@ export class FleetTable {
         stored !== null && (isDeleted || stored.key !== key) ? [[site, stored.key, `${born}`]] : [],
       ),
     );
-    await this.#put(rows.flatMap((row) => (row.isDeleted ? [] : { ...row, storedAt: now })));
+    await this.put(rows.flatMap((row) => (row.isDeleted ? [] : { ...row, storedAt: now })));
     await this.index(rows);
+    await this.#followLargeValues(rows);
+  }
+
+  /** True if the row's column is not NULL. */
+  async hasCell(site: string, place: RowPlace, column: string): Promise<boolean> {
+    if (!this.typeOf(column)) return false;
+    const sql = `SELECT 1 FROM ${this.sqlName} WHERE ${isAt(site, place)} AND ${quoteName(column)} IS NOT NULL`;
+    return (await this.#transaction.query(sql)).length > 0;
+  }
+
+  /** Puts a large value into its column. See `omitted.ts`. */
+  async setCell(
+    { site, onMisfit }: Pick<Source, "site" | "onMisfit">,
+    place: RowPlace,
+    column: string,
+    value: PlainValue,
+  ): Promise<void> {
+    const type = this.typeOf(column);
+    const cell = type && (toCell(value, type) ?? approximate(value, type));
+    if (cell === null) onMisfit(column);
+    if (type === null) return;
+    await this.#transaction.queryEach(
+      (v) =>
+        `UPDATE ${this.sqlName} AS t SET ${quoteName(column)} = v.c0 FROM ${v} WHERE ${isAt(site, place)}`,
+      [type],
+      [[cell]],
+    );
   }
 
   /** Records what the purged and gone ones among `rows` refer to. */
@@ -296,7 +371,12 @@ export class FleetTable {
   }
 
   get #selection(): string {
-    return [...Object.entries(OWN_COLUMNS), ...this.#usable].map(([name]) => `t.${quoteName(name)}`).join();
+    const own = Object.keys(OWN_COLUMNS).map((name) => `t.${name}`);
+    const others = this.#usable.map(([name, type]) => {
+      const cell = `t.${quoteName(name)}`;
+      return mayBeLarge(type) ? `CASE WHEN ${isOmittedIn("t", name)} THEN NULL ELSE ${cell} END` : cell;
+    });
+    return [...own, ...others].join();
   }
 
   #sourceOf({ site }: StoredRow): Source {
@@ -310,12 +390,87 @@ export class FleetTable {
     return found.map((cells) => fromCells(cells, columns));
   }
 
-  #toValues(source: Source, row: Row): StoredRow["values"] {
+  #toContent(source: Source, row: Row): Content {
     const values = new Map<string, PlainValue>();
     for (const [name, value] of Object.entries(row))
       if (value !== null) values.set(source.layout.columnOf(name), toPlain(value));
     this.reportMisfits(source, values, "current");
-    return values;
+    return { values, shown: this.#showKeys(source, row) };
+  }
+
+  #showKeys(source: Source, row: Row): StoredRow["shown"] {
+    return showKeys(source, row, (column) => this.typeOf(column));
+  }
+
+  /** Call this once the rows are written. It removes large values that are outdated, and stops waiting for those that the site no longer has. */
+  async #followLargeValues(rows: readonly StoredRow[]): Promise<void> {
+    const { queryEach } = this.#transaction;
+    const columnsOf = (row: StoredRow) =>
+      new Set([...omittedIn(row), ...(row.stored ? omittedIn(row.stored) : [])]);
+    const values = rows.flatMap((row) => [...columnsOf(row)].map((column) => ({ row, column })));
+    for (const [column, found] of Map.groupBy(values, (each) => each.column)) {
+      const sizeIn = (row: RowVersion): number | null => omittedSize(row.values.get(column));
+      const all = found.map(({ row }) => row);
+      const isKept = (row: StoredRow): boolean => !row.isDeleted && sizeIn(row) !== null;
+      const ended = all.filter((row) => !isKept(row) || !isCurrent(row));
+      await forgetValues(
+        this.#transaction,
+        ended.map((row) => [row.site, this.#sourceOf(row).table, `${row.born}`, column]),
+      );
+      if (!this.typeOf(column)) continue;
+      const runAt = (chosen: readonly StoredRow[], sql: (where: string) => string) =>
+        queryEach(
+          (v) => sql(`WHERE (site, _key, _born) IN (SELECT * FROM ${v})`),
+          ["text", "text", "integer"],
+          chosen.map(({ site, key, born }) => [site, key, `${born}`]),
+        );
+      const outdated = all.filter((row) => isKept(row) && row.stored && sizeIn(row.stored) !== sizeIn(row));
+      await runAt(outdated, (where) => `UPDATE ${this.sqlName} SET ${quoteName(column)} = NULL ${where}`);
+      const left = ended.filter((row) => isKept(row) && (row.stored === null || isCurrent(row.stored)));
+      const lacking = await runAt(
+        left,
+        (where) => `SELECT site FROM ${this.sqlName} ${where} AND ${quoteName(column)} IS NULL`,
+      );
+      for (const [site] of lacking) this.#sources.get(`${site}`)?.onValueMissing(column);
+    }
+  }
+
+  /** Marks the rows that may have returned under another key. Call this once `rows` are written. */
+  async #markRenumbered({ purged, added }: RowSet): Promise<void> {
+    const transaction = this.#transaction;
+    const kept = purged.filter(([source, row]) => row.purgedAt !== null && row.changed === source.position);
+    for (const entry of await addPurges(transaction, kept)) this.#writing.onWritten(`${entry[0]}`, entry);
+    const inserted = added.filter(
+      ([source, row]) => source.followsPurge && source.keepsPurged && row.isExact,
+    );
+    for (const [source, place] of await takeRenumbered(transaction, inserted)) {
+      const found = await this.readAt(source.site, [place]);
+      const formers = found.filter((row) => isJustPurged(source, row) && !isDouble(row));
+      await this.write(formers.map((row) => markDouble(row, source.position)));
+    }
+    for (const source of lastOfEachSite(kept.map(([each]) => each)))
+      await forgetEarlierPurges(transaction, source);
+  }
+
+  /** A restore may bring back a parent that head office has deleted. Its key may have meant another row since, whose children are kept. */
+  async #checkRestoredParents(source: Source, added: readonly Sourced[]): Promise<void> {
+    const { site, table, relations, isRestoring, keepsPurged, isPublished } = source;
+    if (!isRestoring || keepsPurged || isPublished || relations.to(table).length === 0) return;
+    const restored = added.flatMap(([, row]) => (row.site === site && !row.isExact ? row : []));
+    if (await hasLaterReferrer(this.#transaction, source, restored)) source.onAmbiguous();
+  }
+
+  /** PostgreSQL stores all ways to write one time, boolean or JSON alike, and these types have no spare values for a substitute. */
+  async #checkRichKeys({ site, table, layout, relations, onAmbiguous }: Source): Promise<void> {
+    const types = layout.key.map((column) => this.typeOf(column));
+    if (relations.to(table).length === 0 || types.includes(null)) return;
+    if (!types.some((type) => type && isRichType(type))) return;
+    const names = layout.key.map(quoteName);
+    const found = await this.#transaction.query(
+      `SELECT 1 FROM ${this.sqlName} WHERE site = ${quoteText(site)} AND ${IS_CURRENT} AND (${names}) IS NOT NULL
+        GROUP BY ${names} HAVING count(*) > 1 LIMIT 1`,
+    );
+    if (found.length > 0) onAmbiguous();
   }
 
   /** Reads the rows with these keys that a message may refer to, or displace. */
@@ -332,7 +487,7 @@ export class FleetTable {
   async #keepUndone(rows: readonly StoredRow[]): Promise<void> {
     const entries: Cells[] = [];
     for (const row of rows) {
-      const entry = findUndone(this.#name, row, this.#sourceOf(row), this.#writing.now);
+      const entry = findUndone(this.name, row, this.#sourceOf(row), this.#writing.now);
       if (entry === null) continue;
       this.#writing.onWritten(row.site, entry);
       entries.push(entry);
@@ -340,14 +495,21 @@ export class FleetTable {
     await addUndone(this.#transaction, entries);
   }
 
-  async #put(rows: readonly RowVersion[]): Promise<void> {
+  /** Stores the rows as they are, without any history. */
+  async put(rows: readonly RowVersion[]): Promise<void> {
     const columns = this.#usable;
     const all = [...Object.entries(OWN_COLUMNS), ...columns];
     const names = all.map(([name]) => quoteName(name));
+    const large = new Set(rows.flatMap(omittedIn));
+    const updates = all.map(([name]) => {
+      const cell = quoteName(name);
+      const kept = `CASE WHEN ${isOmittedIn("excluded", name)} THEN t.${cell} ELSE excluded.${cell} END`;
+      return `${cell} = ${large.has(name) ? kept : `excluded.${cell}`}`;
+    });
     // Without `WHERE true`, SQLite would parse `ON` as part of a join. The alias lets a table be called `excluded`.
     await this.#transaction.queryEach(
       (v) => `INSERT INTO ${this.sqlName} AS t (${names}) SELECT * FROM ${v} WHERE true
-        ON CONFLICT (site, _key, _born) DO UPDATE SET ${names.map((name) => `${name} = excluded.${name}`)}`,
+        ON CONFLICT (site, _key, _born) DO UPDATE SET ${updates}`,
       all.map(([, type]) => type),
       rows.map((row) => {
         const cells = toCells(row, columns);

@@ -10,9 +10,11 @@ const PASSES = [
   "columns",
   "redirect",
   "index",
+  "settle",
   "fill",
   "sweep",
   "rekey",
+  "doubt",
   "refit",
 ] as const;
 export type Pass = (typeof PASSES)[number];

@@ -18,6 +18,7 @@ export class OpenTables {
   readonly now: string;
   /** See `Job`. */
   readonly isOverdue: () => boolean;
+  readonly onWritten: Writing["onWritten"];
   readonly #writing: Writing;
   readonly #refusals: Refusals;
   readonly #tables = new Map<string, Opened>();
@@ -27,6 +28,7 @@ export class OpenTables {
     this.transaction = writing.transaction;
     this.now = writing.now;
     this.isOverdue = isOverdue;
+    this.onWritten = writing.onWritten;
     this.#writing = writing;
     this.#refusals = refusals;
   }

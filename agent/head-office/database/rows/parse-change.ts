@@ -40,12 +40,22 @@ const columnsOf = <T>(item: Codec<T>) =>
 const reference = object<Reference>({ columns: list(text), table: text, to: list(text) });
 const sums = where(list(uint), "a sum for each bucket", ({ length }) => length === BUCKETS);
 
-const WITH_ROW = object({ op: literal(["insert", "update", "snapshot"]), key: row, row });
+const rowid = optional(
+  checked<number | bigint>("a rowid", (found) => typeof found === "bigint" || Number.isSafeInteger(found)),
+);
+
+const WITH_ROW = object({
+  op: literal(["insert", "update", "snapshot"]),
+  key: row,
+  row,
+  rowid,
+  newRowid: rowid,
+});
 const CHANGES = new Map<unknown, Pick<Codec<Change>, "read">>([
   ["insert", WITH_ROW],
   ["update", WITH_ROW],
   ["snapshot", WITH_ROW],
-  ["delete", object({ op: literal(["delete"]), key: row, replaced: optional(bool) })],
+  ["delete", object({ op: literal(["delete"]), key: row, rowid, replaced: optional(bool) })],
   [
     "reset",
     object({

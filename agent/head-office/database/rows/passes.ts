@@ -1,8 +1,16 @@
-import { bucketOf, Checksums, type RowValue, toPlain } from "../../../core/store/data/row-change.ts";
+import {
+  bucketOf,
+  Checksums,
+  type PlainValue,
+  type RowValue,
+  toPlain,
+} from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { holds } from "./columns.ts";
+import { type Answer, IS_DOUBLE, markDouble, unmarkDouble } from "./doubles.ts";
 import { type FleetTable, IS_CURRENT } from "./fleet-table.ts";
 import type { Job } from "./job.ts";
+import { omittedSize } from "./omitted.ts";
 import { isRichType } from "./rich-types.ts";
 import { followEvents } from "./row-set.ts";
 import type { Source } from "./source.ts";
@@ -38,12 +46,13 @@ export async function moveValues(
     table.typeOf(name) ? `${quoteName(name)} IS NOT NULL` : [],
   );
   if (filled.length === 0) return;
+  // A large value is only in its own column. If the site still has the row, the next snapshot brings it again.
+  const isMoved = ([name, value]: readonly [string, PlainValue]): boolean =>
+    renamed.has(name) && omittedSize(value) === null;
   const move = (values: RowVersion["values"]): RowVersion["values"] =>
     new Map([
-      ...[...values].filter(([name]) => !renamed.has(name)),
-      ...[...values].flatMap(([name, value]) =>
-        renamed.has(name) ? [[`${renamed.get(name)}`, value] as const] : [],
-      ),
+      ...[...values].filter((entry) => !isMoved(entry)),
+      ...[...values].filter(isMoved).map(([name, value]) => [`${renamed.get(name)}`, value] as const),
     ]);
   await table.rewrite(job, "redirect", source, [...filled, "_odd IS NOT NULL"].join(" OR "), (row) =>
     [...row.values.keys()].some((name) => renamed.has(name))
@@ -88,18 +97,23 @@ function mayChange({ history }: Source): string {
 }
 
 /** Removes the current rows that a snapshot did not have. The snapshot began at the position `since`. Resolves with their number. */
-export async function sweep(table: FleetTable, source: Source, since: number, job: Job): Promise<number> {
+export async function sweep(
+  table: FleetTable,
+  source: Source,
+  { since, mayBeRenumbered }: { readonly since: number; readonly mayBeRenumbered: boolean },
+  job: Job,
+): Promise<number> {
   const { position, keepsPurged, history } = source;
   const isMissing = `${IS_CURRENT} AND _changed NOT BETWEEN ${since} AND ${position}`;
   // If a restore has taken a row's key back, the row has arrived again under its earlier key.
-  const isDouble = ({ events }: RowVersion) =>
+  const hasArrivedAgain = ({ events }: RowVersion) =>
     events.some(([kind, at]) => kind === "rekeyed" && !isWithin(history, at));
   let count = 0;
   await table.rewrite(job, "sweep", source, isMissing, (row) => {
     count += 1;
-    return keepsPurged && !isDouble(row)
-      ? { ...row, purgedAt: job.startedAt, changed: position }
-      : { ...row, isDeleted: true };
+    if (!keepsPurged || hasArrivedAgain(row)) return { ...row, isDeleted: true };
+    const purged = { ...row, purgedAt: job.startedAt, changed: position };
+    return mayBeRenumbered ? markDouble(purged, position) : purged;
   });
   return count;
 }
@@ -120,6 +134,25 @@ export async function removeRekeyed(
   const current = `SELECT ${names} FROM ${table.sqlName} WHERE site = ${quoteText(site)} AND _exact = 0 AND ${IS_CURRENT}`;
   const isDouble = `_exact = 0 AND gone_at >= '${restoredAt}' AND (${names}) IN (${current})`;
   await table.rewrite(job, "rekey", source, isDouble, (row) => ({ ...row, isDeleted: true }));
+}
+
+/**
+ * Call this after the snapshot of a restore that has added rows. One that is gone since `restoredAt`, and whose insert head office has never
+ * seen, may be among them under another key. If the key's columns have changed, `removeRekeyed` has decided for the rows that have them all.
+ */
+export function doubtGone(table: FleetTable, source: Source, restoredAt: string, job: Job): Promise<void> {
+  const { hasNewKey, layout, position } = source;
+  return table.rewrite(job, "doubt", source, `_exact = 0 AND gone_at >= '${restoredAt}'`, (row) =>
+    hasNewKey && layout.key.every((column) => row.values.has(column)) ? null : markDouble(row, position),
+  );
+}
+
+/** Does what a person wants with the rows that are marked as doubles. A row that a restore has made current again always stays. */
+export function settle(table: FleetTable, source: Source, answer: Answer, job: Job): Promise<void> {
+  return table.rewrite(job, "settle", source, IS_DOUBLE, (row) => ({
+    ...unmarkDouble(row),
+    isDeleted: answer === "drop" && !isCurrent(row),
+  }));
 }
 
 /** Moves the odd values of purged and gone rows into their columns, whose types a person may have changed. No snapshot has these rows. */

@@ -31,6 +31,7 @@ export function toCells(row: RowVersion, columns: TypedColumns): Cells {
     shown,
     isDisplaced,
     storedAt,
+    keyTypes,
   } = row;
   if (JSON.stringify([key, events, ...values, ...shown]).length > ROW_LENGTH_MAX)
     throw new TrivetError("value-refused", "The row is too large");
@@ -45,6 +46,7 @@ export function toCells(row: RowVersion, columns: TypedColumns): Cells {
   return [
     ...[site, goneAt, purgedAt, toJson(odd), key, `${born}`, isExact ? "1" : "0", `${changed}`],
     ...[events.length > 0 ? JSON.stringify(events) : null, toJson(shown), isDisplaced ? "1" : null, storedAt],
+    keyTypes,
     ...cells,
   ];
 }
@@ -63,6 +65,7 @@ export function fromCells(cells: Cells, columns: TypedColumns): StoredRow {
     shown,
     displaced,
     storedAt = null,
+    keyTypes,
   ] = cells;
   const typed = columns.map(
     ([name, type], nth) => [name, fromCell(cells[OWN_COUNT + nth] ?? null, type)] as const,
@@ -80,6 +83,7 @@ export function fromCells(cells: Cells, columns: TypedColumns): StoredRow {
     values: new Map([...typed.filter(([, value]) => value !== null), ...others]),
     shown: new Map(fromJson(shown)),
     isDisplaced: displaced === "1",
+    keyTypes: keyTypes ? `${keyTypes}` : null,
   };
   return { ...stored, isDeleted: false, stored, oddColumns: others.map(([name]) => name) };
 }
@@ -90,7 +94,7 @@ export function encodeVersion(row: RowVersion): string {
 
 export function decodeVersion(text: string): RowVersion {
   const row = JSON.parse(text);
-  return { ...row, values: new Map(row.values), shown: new Map(row.shown) };
+  return { keyTypes: null, ...row, values: new Map(row.values), shown: new Map(row.shown) };
 }
 
 function toJson(values: RowVersion["values"]): string | null {

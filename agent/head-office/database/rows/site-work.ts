@@ -3,14 +3,14 @@ import { isDeepStrictEqual } from "node:util";
 import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import type { Batch } from "../../../services/fleet/private-message.ts";
 import { cascade } from "../keys/cascade.ts";
-import type { SiteStream, TableState } from "../site-stream.ts";
+import type { SiteStream, SiteTransaction, TableState } from "../site-stream.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";
 import { FleetTable } from "./fleet-table.ts";
 import { Job, type Pass } from "./job.ts";
 import { HELP, type OpenTables } from "./open-tables.ts";
-import { bringBack, indexReferences, moveValues, takeAway } from "./passes.ts";
+import { bringBack, indexReferences, moveValues, settle, takeAway } from "./passes.ts";
 import { declaredFor, findDoubts, hasOpenForeignKey } from "./questions.ts";
-import { Layout, type SiteSchema, withRedirects } from "./site-schema.ts";
+import { Layout, REFERENCES_MAX, type SiteSchema, withRedirects } from "./site-schema.ts";
 import type { Source } from "./source.ts";
 import type { Span } from "./stored-row.ts";
 
@@ -46,7 +46,7 @@ export class SiteWork {
   }
 
   /** `id` is that of the message that is being applied, or 0 for other work. */
-  sourceOf(state: TableState, id: number): Source {
+  sourceOf(state: TableState, id: number, transaction?: SiteTransaction): Source {
     const { table, schema, check, restoredAt, snapshot } = state;
     return {
       site: this.stream.site,
@@ -56,16 +56,42 @@ export class SiteWork {
       position: this.positionOf(id),
       since: this.positionOf(id && (snapshot?.since ?? id)),
       earliest: this.positionOf(id && (state.firstReset ?? id)),
+      transaction: this.positionOf(transaction?.id ?? id),
+      followsPurge: transaction?.hasPurged === true,
       history: this.#history,
       keepsPurged: this.#keptTables.has(table),
       isPublished: schema.isPublished,
       isRestoring: restoredAt !== null,
       knowsAllRows: state.followed?.wasComplete === true && !state.hasNewKey,
+      hasNewKey: state.hasNewKey,
+      isSure: (other) => this.#keptTables.has(other) && !this.stream.stateOf(other).doubles,
+      onDoubles(change) {
+        state.doubles = (state.doubles ?? 0) + change;
+      },
+      onAdded() {
+        state.hasAdded = true;
+      },
       onRepaired() {
         if (check !== null) check.repaired += 1;
       },
       onMisfit(column) {
         state.problem ??= `head office's column ${tableNameOf(table)}.${column} cannot hold some of this site's values: ${HELP}`;
+      },
+      onValueWanted() {
+        state.values ??= "wanted";
+      },
+      onValueMissing(column) {
+        state.problem ??= `a large value of ${tableNameOf(table)}.${column} never reached head office: ${HELP}`;
+      },
+      onMixed: (column) => this.#noteMixed(state, column),
+      onConfused() {
+        state.problem ??= `head office cannot tell some rows of ${tableNameOf(table)} apart: ${HELP}`;
+      },
+      onUnsure() {
+        state.isStale = true;
+      },
+      onAmbiguous() {
+        state.isAmbiguous = true;
       },
       onMove: (move) => void state.moves.push(move),
       onDisplaced: (hasSubstitute) => this.#noteDisplaced(state, hasSubstitute),
@@ -79,7 +105,7 @@ export class SiteWork {
     });
   }
 
-  /** Does what must be done before the next message: pending moves, and whatever a change of `send.columns` or of a foreign key needs. */
+  /** Does what must be done before the next message: pending moves, and whatever `send.columns`, a new foreign key or an answer needs. */
   async catchUp(): Promise<boolean> {
     if (!(await cascade(this))) return false;
     for (const state of this.stream.tables) {
@@ -99,6 +125,13 @@ export class SiteWork {
       const isOutdated = indexed !== null && indexed !== state.indexed;
       if (isOutdated && !(await this.#run(state, "index", indexReferences))) return false;
       if (!this.tables.isRefused(state)) state.indexed = indexed;
+    }
+    for (const state of this.stream.tables) {
+      const { answer } = state;
+      if (answer === undefined) continue;
+      if (!(await this.#run(state, "settle", (table, source, job) => settle(table, source, answer, job))))
+        return false;
+      if (!this.tables.isRefused(state)) Object.assign(state, { answer: undefined, doubles: 0 });
     }
     return true;
   }
@@ -165,6 +198,22 @@ export class SiteWork {
     stream.setSchema(state, next);
   }
 
+  /** Makes a column of the key show literals from now on, and so the foreign keys that refer to it. Snapshots change the earlier rows. */
+  #noteMixed(state: TableState, column: string): void {
+    const { relations, tables } = this.stream;
+    // A foreign key follows its parent, in which the site may have converted '1' to 1.
+    const isOwn = !relations
+      .from(state.table)
+      .some(({ columns, unique }) => !unique && columns.includes(column));
+    if (!isOwn || state.mixed?.includes(column)) return;
+    const countMixed = ({ table, schema }: TableState): number =>
+      [...Layout.of(schema).referring].filter((each) => relations.isMixed(table, each)).length;
+    const before = tables.map(countMixed);
+    state.mixed = [...(state.mixed ?? []), column];
+    for (const [nth, each] of tables.entries())
+      each.isStale ||= each === state || countMixed(each) !== before[nth];
+  }
+
   /** Decides whether a join to the table may be wrong, now that a former row has lost its key. */
   #noteDisplaced(state: TableState, hasSubstitute: boolean): void {
     const { relations } = this.stream;
@@ -175,6 +224,8 @@ export class SiteWork {
     // Without a substitute, two rows show one key. That is harmless only for a parent's details, such as an invoice's lines.
     const isDetail = shares.some((count) => count > 0) && !shares.includes(key.length);
     state.isAmbiguous ||= (!hasSubstitute && !isDetail) || relations.hasUndeclaredChild(state);
+    // Such a table may have a foreign key to this one that head office does not follow.
+    state.isAmbiguous ||= relations.tables.some(({ schema }) => schema.references.length === REFERENCES_MAX);
     for (const { child, unique } of relations.to(state.table)) {
       const other = this.stream.stateOf(child);
       // Until a question about the child is answered, its earlier rows may have their foreign key in another column.

@@ -15,6 +15,10 @@ export interface Source {
   readonly since: number;
   /** Like `since`, but if one reset has cut short the snapshot of another, the first of them. Such a row may be that old. */
   readonly earliest: number;
+  /** The position at which the message's transaction began. */
+  readonly transaction: number;
+  /** True if that transaction has purged a row before this message. */
+  readonly followsPurge: boolean;
   /** See `SiteStream.historyOf`. */
   readonly history: readonly Span[];
   /** True if rows that the site deletes stay, as purged. */
@@ -25,10 +29,30 @@ export interface Source {
   readonly isRestoring: boolean;
   /** True if head office had all of the site's rows before the last restore, under the keys that they have now. */
   readonly knowsAllRows: boolean;
+  /** See `TableState.hasNewKey`. */
+  readonly hasNewKey: boolean;
+  /** True if head office keeps that table's purged rows, and none of them may be a double. */
+  readonly isSure: (table: string) => boolean;
+  /** Called with the change in the number of rows that are marked as doubles. */
+  readonly onDoubles: (change: number) => void;
+  /** Called if a row has arrived without its insert. */
+  readonly onAdded: () => void;
   /** Called if a snapshot message has added or corrected a row. */
   readonly onRepaired: () => void;
   /** Called if a value is missing from its column, so that a sum would be wrong. */
   readonly onMisfit: (column: string) => void;
+  /** Called if the site is to be asked for a large value. */
+  readonly onValueWanted: () => void;
+  /** Called if a large value can no longer arrive. */
+  readonly onValueMissing: (column: string) => void;
+  /** Called if two of the site's keys look alike in this column. */
+  readonly onMixed: (column: string) => void;
+  /** Called if head office may have taken one row for another. */
+  readonly onConfused: () => void;
+  /** Called if a snapshot is needed to tell which rows the site has. */
+  readonly onUnsure: () => void;
+  /** Called if a join to the table may match the wrong row. */
+  readonly onAmbiguous: () => void;
   /** Called if the table's children must follow one of its keys. */
   readonly onMove: (move: Move) => void;
   /** Called if a purged or gone row has lost its key to another. */

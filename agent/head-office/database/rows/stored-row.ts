@@ -8,14 +8,16 @@ export function isWithin(history: readonly Span[], position: number): boolean {
   return history.some(([first, last]) => first <= position && position <= last);
 }
 
-/** A row's event at a position. The event counts only while the site's history includes that position. */
-export type RowEvent = readonly [kind: "revived" | "purged" | "rekeyed", position: number];
+/** A row's event at a position. The event counts only while the site's history includes that position, except for "double": see `doubles.ts`. */
+export type RowEvent = readonly [kind: "revived" | "purged" | "rekeyed" | "double", position: number];
 
 /** A row at head office. A site may use a key again, so a row is identified by its site, its key and `born`. */
 export interface RowVersion {
   readonly site: string;
   /** See `keyOf`. */
   key: string;
+  /** See `RowKey.types`. It is null if the row was last written before version 3 of the schema. */
+  keyTypes: string | null;
   /** The position of the first message about the row. */
   readonly born: number;
   /** True if that message was the row's insert. A row that came in a snapshot may be much older. */
@@ -30,13 +32,16 @@ export interface RowVersion {
   events: readonly RowEvent[];
   /** The values that are not NULL, by the name of their column at head office. */
   values: ReadonlyMap<string, PlainValue>;
-  /** The substitutes that columns show in place of `values`. A current row has none. See `substitutes.ts`. */
+  /** The substitutes that columns show in place of `values`. See `substitutes.ts`. A current row has only those of `showKeys`. */
   shown: ReadonlyMap<string, PlainValue>;
   /** True if another row has taken this one's key. */
   isDisplaced: boolean;
   /** The time at which head office wrote this version. */
   readonly storedAt: Cell;
 }
+
+/** What a message says about a row. */
+export type Content = Pick<RowVersion, "values" | "shown">;
 
 /** A row for the time of one transaction. */
 export interface StoredRow extends RowVersion {

@@ -9,9 +9,10 @@ import type { SiteStream, TableState } from "../site-stream.ts";
 import { tableNameOf } from "./columns.ts";
 import { FleetTable } from "./fleet-table.ts";
 import { Job } from "./job.ts";
+import { exchangeValues } from "./large-values.ts";
 import { giveUp, HELP, type OpenTables } from "./open-tables.ts";
 import { parseChange } from "./parse-change.ts";
-import { computeChecksums, fill, refit, removeRekeyed, sweep } from "./passes.ts";
+import { computeChecksums, doubtGone, fill, refit, removeRekeyed, sweep } from "./passes.ts";
 import { declaredFor, findQuestion } from "./questions.ts";
 import {
   Layout,
@@ -70,7 +71,7 @@ export class TableWriter {
       if (parsed === null) continue;
       const state = stream.stateOf(asciiLowerCase(storable(parsed.table.slice(0, NAME_LENGTH_MAX))));
       const { schema } = state;
-      if (!(await this.#applyMessage(work, state, message.id, parsed.change))) return messages.slice(nth);
+      if (!(await this.#applyMessage(work, state, message, parsed.change))) return messages.slice(nth);
       if (state.schema !== schema && !(await this.#catchUp(work))) return messages.slice(nth + 1);
     }
     return [];
@@ -80,6 +81,9 @@ export class TableWriter {
     await this.#tables.flush();
     for (const [stream, work] of this.#works) {
       if (!(await cascade(work))) this.#behind.add(stream);
+      const { timeline, backlog, isPartial } = work.batch;
+      const isHeld = stream.enter(timeline)?.state.isHeld;
+      stream.wantedValues = await exchangeValues(work, backlog === 0 && !isPartial && !isHeld);
       for (const state of stream.tables) state.question = findQuestion(state, work.batch);
     }
   }
@@ -96,8 +100,15 @@ export class TableWriter {
   }
 
   /** Resolves with false if the slice is over first. */
-  async #applyMessage(work: SiteWork, state: TableState, id: number, change: Change): Promise<boolean> {
+  async #applyMessage(
+    work: SiteWork,
+    state: TableState,
+    message: SentMessage,
+    change: Change,
+  ): Promise<boolean> {
+    const { id } = message;
     const { timeline } = work.batch;
+    const transaction = work.stream.transactionOf(timeline, message);
     if (state.timeline !== timeline && !this.#tables.isRefused(state)) {
       if (!(await work.followRestore())) return false;
       Object.assign(state, { timeline, isStale: true, snapshot: null, firstReset: null });
@@ -107,11 +118,9 @@ export class TableWriter {
     await this.#tables.use(state, async (found) => {
       const table = found === "missing" && reset ? await this.#create(work, state, reset) : found;
       if (!(table instanceof FleetTable)) return refuse(state, table, reset?.columns ?? null);
-      await this.#applyChange(
-        { work, state, table, source: table.enter(work.sourceOf(state, id)), job },
-        id,
-        change,
-      );
+      const source = table.enter(work.sourceOf(state, id, transaction));
+      transaction.hasPurged ||= change.op === "delete" && source.keepsPurged;
+      await this.#applyChange({ work, state, table, source, job }, id, change);
     });
     state.bookmark = job.bookmark;
     return !job.isInterrupted;
@@ -193,10 +202,19 @@ export class TableWriter {
     await this.#tables.flush();
     // Under a new key, each old row has arrived again. Keeping it as purged would count it twice.
     const keepsPurged = source.keepsPurged && !hasNewKey;
-    const removed = await sweep(table, { ...source, keepsPurged }, work.positionOf(since), job);
+    // If some rows have come and others have left without a message, they may be the same rows under other keys.
+    const mayBeRenumbered = keepsPurged && state.hasAdded === true;
+    const removed = await sweep(
+      table,
+      { ...source, keepsPurged },
+      { since: work.positionOf(since), mayBeRenumbered },
+      job,
+    );
     // These rows have passed for current until now, so they have not followed a parent that was displaced meanwhile.
     state.isAmbiguous ||= keepsPurged && removed > 0 && state.sinceReset === "keys reused";
     if (hasNewKey && restoredAt !== null) await removeRekeyed(table, source, restoredAt, job);
+    if (restoredAt !== null && (hasNewKey || mayBeRenumbered))
+      await doubtGone(table, source, restoredAt, job);
     await refit(table, source, job);
     if (job.isInterrupted) return;
     Object.assign(state, {
@@ -205,6 +223,7 @@ export class TableWriter {
       sinceReset: null,
       failures: 0,
       hasNewKey: false,
+      hasAdded: false,
       restoredAt: null,
     });
     if (rows > 0)

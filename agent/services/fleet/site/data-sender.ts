@@ -1,4 +1,5 @@
 import { isDeepStrictEqual } from "node:util";
+import type { SqlService } from "../../../core/datastore/sql-service.ts";
 import type { StreamService } from "../../../core/datastore/stream-service.ts";
 import {
   AUDIT_TOPIC,
@@ -17,10 +18,18 @@ import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
 import { matchesTopic } from "../../../platform/text/topic-filter.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { SendConfig } from "../document/fleet-document.ts";
-import { type Channel, openReceipt, type Receipt, sealBatch } from "../private-message.ts";
+import {
+  type Channel,
+  openReceipt,
+  type Receipt,
+  sealBatch,
+  type ValuePart,
+  type ValueRequest,
+} from "../private-message.ts";
 import { parseKeyLine } from "../signature.ts";
 import type { Enrolment } from "./enrolment.ts";
 import { endAt, type Gathered, gather, shrink } from "./gather-batch.ts";
+import { ValueReader } from "./value-reader.ts";
 
 /** The minimum interval between batches when there is no backlog. Each batch costs a signature, a receipt and a write to the log. */
 const BATCH_MS = 10_000;
@@ -47,6 +56,8 @@ const CURRENT = { level: "linearizable", ...TIMEOUT } as const;
 
 export interface DataSenderOptions extends Context {
   readonly stream: StreamService;
+  /** Without it, the values that messages omit cannot be sent. */
+  readonly sql?: Pick<SqlService, "query">;
   readonly enrolment: Pick<Enrolment, "fleet" | "site" | "identity">;
   /** If null, the sender sends nothing, and only deletes the stream reader that tracks head office's position. */
   readonly send: SendConfig | null;
@@ -96,13 +107,15 @@ interface Place extends Progress {
  * so this node or the next holder of the uplink may send a batch again. The collector ignores messages that it already has.
  *
  * The sender also advances the scans of the tables that it sends. It does that only while it has no backlog, so a snapshot of any size
- * neither fills the stream nor delays a sale by more than one step. The devices' messages come from the outbox in the same way.
+ * neither fills the stream nor delays a sale by more than one step. The devices' messages come from the outbox in the same way, and so do
+ * the large values that head office asks for.
  */
 export class DataSender {
   readonly #options: DataSenderOptions;
   readonly #backoff: Backoff;
   readonly #calls: RateLimiter;
   readonly #task: Task;
+  readonly #values: ValueReader | null;
   #place: Place | null = null;
   /** The packet that was sent last, and its receipt once that has arrived. */
   #flight: { readonly packet: Buffer; readonly channel: Channel; receipt: Receipt | null } | null = null;
@@ -116,6 +129,8 @@ export class DataSender {
   #dueMs = 0;
   /** The scans that the last receipt has asked for, until they have begun. */
   #wanted: Receipt["scans"] = [];
+  /** The large values that the last receipt has asked for, until they have been read. */
+  #wantedValues: readonly ValueRequest[] = [];
   /** False once a run has found no scan to advance. The next run may then wait for messages. */
   #mayHaveScans = true;
   /** True if the last run has left none of the stream's messages unsent. */
@@ -130,6 +145,7 @@ export class DataSender {
     this.#options = options;
     this.#backoff = new Backoff(2 * RESEND_MS.min, RESEND_MS.max, random);
     this.#calls = new RateLimiter(clock, CALLS);
+    this.#values = options.sql ? new ValueReader(options.sql) : null;
     scope.defer(() => this.#waiting.abort());
     const run = (): Promise<number> => (send === null ? this.#forget() : this.#sendNext(send));
     const onFailed = (reason: unknown): number => {
@@ -193,6 +209,7 @@ export class DataSender {
     const mayForward = this.#isCaughtUp;
     this.#isCaughtUp = false;
     if (mayForward) await this.#forward();
+    const parts = mayForward ? await this.#readValues(send) : [];
     const { revision: end, outboxBytes } = await stream.state(CURRENT);
     this.#hasOutbox = outboxBytes > 0;
     const gathered = await gather(
@@ -201,11 +218,12 @@ export class DataSender {
       (topic) => matchesAny([AUDIT_TOPIC, ...send.topics], topic),
     );
     let [batch, { confirmed, foreign }] = [gathered, place];
-    if (gathered.messages.length > 0 || clock.nowMs() >= this.#dueMs) {
+    if (gathered.messages.length + parts.length > 0 || clock.nowMs() >= this.#dueMs) {
       // Read the timelines after the messages, so that the timeline of each message is known.
       const { timelines } = await stream.progress(CURRENT);
-      const { sent, receipt } = await this.#deliver(gathered, { confirmed, end, timelines }, send);
+      const { sent, receipt } = await this.#deliver(gathered, { confirmed, end, timelines, parts }, send);
       this.#wanted = receipt.scans;
+      this.#wantedValues = receipt.values ?? [];
       this.#officeProblem = receipt.problem?.slice(0, PROBLEM_LENGTH_MAX) ?? null;
       if (receipt.outcome === "gap") return this.#rewind(place, timelines, receipt.positions);
       if (receipt.outcome === "diverged") return this.#split(place, receipt.positions);
@@ -225,7 +243,7 @@ export class DataSender {
     this.#isCaughtUp = true;
     this.#mayHaveScans = await this.#advanceScans(next, send);
     // After a portion, a small rest waits for the next batch. Otherwise a steady trickle from devices would cause one batch after another.
-    const hasBacklog = outboxBytes > (mayForward ? FORWARDED_BYTES : 0);
+    const hasBacklog = outboxBytes > (mayForward ? FORWARDED_BYTES : 0) || this.#wantedValues.length > 0;
     return hasBacklog || this.#mayHaveScans || batch.last === place.position ? 0 : BATCH_MS;
   }
 
@@ -236,10 +254,23 @@ export class DataSender {
       await stream.step({ kind: "forward", bytes: FORWARDED_BYTES }, TIMEOUT);
   }
 
+  /** Reads the next parts of the values that head office wants. If that fails, the next receipt asks again. */
+  async #readValues({ topics }: SendConfig): Promise<readonly ValuePart[]> {
+    const requests = this.#wantedValues;
+    this.#wantedValues = [];
+    if (this.#values === null || requests.length === 0) return [];
+    const { tables } = await this.#options.stream.state(CURRENT);
+    const sent = tables.flatMap(([table, topic]) =>
+      topic !== null && matchesAny(topics, topic) ? table : [],
+    );
+    return this.#values.answer(requests, sent);
+  }
+
   /** Waits for a message after `position`, unless there is other work. Resolves with false if there is still nothing to do. */
   async #waitForWork(position: number): Promise<boolean> {
     const { stream, scope, clock } = this.#options;
     if (this.#mayHaveScans || this.#hasOutbox || clock.nowMs() >= this.#dueMs) return true;
+    if (this.#wantedValues.length > 0) return true;
     scope.signal.throwIfAborted();
     this.#waiting = new AbortController();
     const { last } = await stream.read({
@@ -364,7 +395,12 @@ export class DataSender {
       confirmed,
       end,
       timelines,
-    }: Pick<Progress, "confirmed"> & { end: number; timelines: readonly Timeline[] },
+      parts,
+    }: Pick<Progress, "confirmed"> & {
+      end: number;
+      timelines: readonly Timeline[];
+      parts: readonly ValuePart[];
+    },
     send: SendConfig,
   ): Promise<{ readonly sent: Gathered; readonly receipt: Receipt }> {
     const { enrolment } = this.#options;
@@ -381,7 +417,11 @@ export class DataSender {
     const columns = send.columns && new Map(Object.entries(send.columns));
     const header = { timeline, ancestors, previous, keepPurged: send["keep-purged"] ?? [], columns };
     for (let sent = endAt(gathered, last); ; sent = shrink(sent)) {
-      const packet = await sealBatch(channel, { ...header, ...sent, backlog: end - sent.last });
+      const batch = { ...header, ...sent, backlog: end - sent.last, ...(this.#values && { parts: [] }) };
+      // Messages go first. Head office takes parts only together with all messages that were older than them.
+      const withParts =
+        parts.length > 0 && sent.last === end ? await sealBatch(channel, { ...batch, parts }) : null;
+      const packet = withParts ?? (await sealBatch(channel, batch));
       if (packet === null) continue;
       this.#unsentSinceMs = sent.messages[0]?.at ?? this.#options.clock.wallMs();
       const receipt = await this.#transmit(packet, channel, send);
