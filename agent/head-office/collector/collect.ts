@@ -56,6 +56,11 @@ export async function collect(args: ParsedArguments): Promise<void> {
   let collector: Collector | null = null;
   let apps: AppDocuments | null = null;
   const shares = new Map<string, SiteShare>();
+  if (store !== null && into.includes("://")) {
+    const { maybeMoveFile } = await import("./move-file.ts");
+    // The service has its file in the first of the directories that systemd names.
+    await maybeMoveFile(store, name, process.env["STATE_DIRECTORY"]?.split(":")[0] ?? ".", logger);
+  }
   // Stop at once if this is the wrong database. One that is only down is waited for.
   await sink.writeBatches([]).catch((error: unknown) => {
     if (!isTrivetError(error, "database-unavailable")) throw error;

@@ -9,7 +9,7 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { DEFAULT_FILE, hasWriter, readSqliteFile } from "../database/sqlite-file.ts";
+import { DEFAULT_FILE, openSqliteFile, readSqliteFile } from "../database/sqlite-file.ts";
 import { PUBLISHED } from "../fleet/broker/published.ts";
 import { FLEET_FILE, knownFleet } from "../fleet/directory/fleet-file.ts";
 import { COLLECTOR_KEY, passwordPath, SECRETS } from "../fleet/directory/secrets.ts";
@@ -60,7 +60,7 @@ export async function installService(args: ParsedArguments): Promise<void> {
 
   await replaceFileAt(`/usr/lib/sysusers.d/${NAME}.conf`, `u ${NAME} - "Trivet collector" ${STATE}\n`, 0o644);
   await run("systemd-sysusers", `${NAME}.conf`);
-  const isMoved = settings["into"] === undefined && (await adoptDatabase());
+  const isMoved = await adoptDatabase();
   await writeConfig(args, settings);
   const flags = [
     ...FILE_FLAGS.filter((name) => name in settings).map((name) => `--${name}=${SECRETS}/${name}`),
@@ -70,7 +70,9 @@ export async function installService(args: ParsedArguments): Promise<void> {
   await replaceFileAt(`${UNITS}/${NAME}-sync.service`, syncUnit(fleet), 0o644);
   await start();
   printLines([
-    ...(isMoved ? [`Moved the data to ${DATABASE}. You can delete ${DEFAULT_FILE}.old.`] : []),
+    ...(isMoved
+      ? [`Moved the data to ${settings["into"] ? STATE : DATABASE}. You can delete ${DEFAULT_FILE}.old.`]
+      : []),
     `The collector is running as the user ${NAME}, and writes to ${settings["into"] ? "PostgreSQL" : DATABASE}.`,
     `To read its log, run: sudo journalctl -u ${NAME}`,
   ]);
@@ -131,17 +133,16 @@ async function writeConfig(args: ParsedArguments, settings: Settings): Promise<v
 /** Gives a new service the database of a collector that was run by hand, whose purged and gone rows no site can send again. */
 async function adoptDatabase(): Promise<boolean> {
   if (!existsSync(DEFAULT_FILE) || existsSync(STATE)) return false;
-  if (await hasWriter(DEFAULT_FILE))
-    throw new UsageError("A collector is running in this directory. Stop it first");
+  const adopted = await openSqliteFile(DEFAULT_FILE);
   const unfinished = `${STATE}.new`;
   await rm(unfinished, { recursive: true, force: true });
   await mkdir(unfinished, { mode: 0o700 });
   await readSqliteFile(DEFAULT_FILE, async (file) =>
-    file.run(`VACUUM INTO ${quoteText(join(unfinished, DEFAULT_FILE))}`),
+    file.exec(`VACUUM INTO ${quoteText(join(unfinished, DEFAULT_FILE))}`),
   );
   await run("chown", "--recursive", `${NAME}:`, unfinished);
   await rename(unfinished, STATE);
-  await rename(DEFAULT_FILE, `${DEFAULT_FILE}.old`);
+  await adopted.retire();
   return true;
 }
 

@@ -58,10 +58,10 @@ t.test("head office in one SQLite file", async (t) => {
     t.match(await office.run("fleet plan typo.yaml"), /keep-purged names sales, which is not captured.*sale/);
   });
 
-  await t.test("a person can read the file at any time, and cannot harm it", async (t) => {
+  await t.test("a person can read the file at any time, with any program", async (t) => {
     t.match(await query(total), { code: 0, stdout: /^cents\r?\n27000\r?\n$/ });
     t.match(await query("DELETE FROM sale"), { code: 1, stderr: /readonly/ });
-    await t.rejects(run(pathOf("sqlite3"), [file, "DELETE FROM sale"]));
+    t.equal((await run(pathOf("sqlite3"), [file, total])).stdout, "27000\n");
     t.match(await office.try(`fleet collect --http off --into ${file}`), {
       code: 2,
       stderr: /Another collector/,

@@ -143,21 +143,21 @@ export class Company {
       return (await this.postgres.rows(sql)).map((row) => row.map((cell) => cell ?? "-").join(" "));
     // This is what `trivet fleet sql` does, without the cost of a process for each poll.
     return readSqliteFile(this.file, async (file) =>
-      Array.from(file.eachRow(sql), (row) =>
-        Array.from({ length: row.columnCount }, (_, nth) => row.readColumn(nth) ?? "-").join(" "),
-      ),
+      file
+        .prepare(sql)
+        .all()
+        .map((row) =>
+          Object.values(row)
+            .map((value) => value ?? "-")
+            .join(" "),
+        ),
     );
   }
 
   /** Changes head office's database behind the collector's back. */
   async tamper(sql: string): Promise<void> {
     if (this.postgres) return void (await this.postgres.rows(sql));
-    await this.collector.kill();
-    await rm(`${this.file}-shm`, { recursive: true });
-    await run(pathOf("sqlite3"), [this.file, sql]);
-    const from = this.collector.log.length;
-    this.collector.start();
-    await this.collector.untilLogged(/Collecting/, from);
+    await run(pathOf("sqlite3"), ["-cmd", `.timeout ${DEADLINE_MS}`, this.file, sql]);
   }
 
   /** Resolves with a function that restores the backup. */
