@@ -1,46 +1,75 @@
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
 import type { Transaction } from "./database.ts";
-import { tableNameOf } from "./rows/columns.ts";
+import { columnNameOf, tableNameOf } from "./rows/columns.ts";
 
-/** Converts the sites' tables to version 3 of the schema, which knows the types of keys. */
+/** Converts the sites' tables to version 3 of the schema, and asks for a snapshot of those that version 2 may have got wrong. */
 
 const NEWLY_TAKEN = /^_key_types_*$/;
-/** The rows that version 2 may have merged, shown alike or left incomplete. */
-const IS_SUSPECT = `_key LIKE '[%null%' OR _odd LIKE '%{"hex":%' OR _odd LIKE '%{"omitted":%'`;
+
+interface OldTableState {
+  readonly table: string;
+  readonly schema: {
+    readonly key: readonly string[];
+    readonly references: readonly { readonly columns: readonly string[] }[];
+  };
+  isStale: boolean;
+}
 
 export async function convertToVersion3(transaction: Transaction): Promise<void> {
-  const { query, columnsOf, addColumn } = transaction;
-  for (const [name] of await query("SELECT name FROM trivet_table")) {
-    const columns = await columnsOf(`${name}`);
-    // A person may have dropped the table, and used its name for another.
-    if (!columns?.has("_born")) continue;
-    const table = quoteName(`${name}`);
-    // The longest name comes first, so that each new name is free.
-    const taken = [...columns.keys()].filter((column) => NEWLY_TAKEN.test(column));
-    for (const column of taken.sort().reverse()) {
-      await query(`ALTER TABLE ${table} RENAME COLUMN ${column} TO ${column}_`);
-      await query(
-        `UPDATE ${table} SET _odd = replace(_odd, '"${column}":', '"${column}_":') WHERE _odd IS NOT NULL`,
+  const { query, queryEach } = transaction;
+  const converted = new Map<string, ReadonlySet<string> | null>();
+  for (const [name] of await query("SELECT name FROM trivet_table"))
+    converted.set(`${name}`, await convertTable(transaction, `${name}`));
+  // One site at a time, because a large fleet has too many states for the memory.
+  for (const [site] of await query("SELECT site FROM trivet_stream")) {
+    const isOwn = `site = ${quoteText(`${site}`)}`;
+    const [[tables] = []] = await query(`SELECT tables FROM trivet_stream WHERE ${isOwn}`);
+    const states: OldTableState[] = JSON.parse(`${tables}`);
+    for (const state of states) {
+      const name = tableNameOf(state.table);
+      const columns = converted.get(name);
+      if (!columns) continue;
+      const found = await query(
+        `SELECT 1 FROM ${quoteName(name)} WHERE ${isOwn} AND (${isSuspect(state, columns)}) LIMIT 1`,
       );
+      state.isStale ||= found.length > 0;
     }
-    await addColumn(`${name}`, "_key_types", "text");
-    for (const [site] of await query(`SELECT site FROM trivet_stream`)) {
-      const isOwn = `site = ${quoteText(`${site}`)}`;
-      // One site at a time, so that no statement on a large table runs out of time.
-      const found = await query(`SELECT 1 FROM ${table} WHERE ${isOwn} AND (${IS_SUSPECT}) LIMIT 1`);
-      if (found.length > 0) await askForSnapshot(transaction, isOwn, `${name}`);
-    }
+    await queryEach(
+      (v) => `UPDATE trivet_stream SET tables = c0 FROM ${v} WHERE ${isOwn}`,
+      ["text"],
+      [[JSON.stringify(states)]],
+    );
   }
 }
 
-async function askForSnapshot({ query, queryEach }: Transaction, isOwn: string, name: string): Promise<void> {
-  const [[tables] = []] = await query(`SELECT tables FROM trivet_stream WHERE ${isOwn}`);
-  const states = JSON.parse(`${tables}`).map((state: { readonly table: string }) =>
-    tableNameOf(state.table) === name ? { ...state, isStale: true } : state,
-  );
-  await queryEach(
-    (v) => `UPDATE trivet_stream SET tables = c0 FROM ${v} WHERE ${isOwn}`,
-    ["text"],
-    [[JSON.stringify(states)]],
-  );
+/** Resolves with the table's columns, or with null if a person has dropped it. */
+async function convertTable(
+  { query, columnsOf, addColumn }: Transaction,
+  name: string,
+): Promise<ReadonlySet<string> | null> {
+  const columns = new Set((await columnsOf(name))?.keys());
+  if (!columns.has("_born")) return null;
+  const table = quoteName(name);
+  // The longest name comes first, so that each new name is free.
+  const taken = [...columns].filter((column) => NEWLY_TAKEN.test(column));
+  for (const column of taken.sort().reverse()) {
+    await query(`ALTER TABLE ${table} RENAME COLUMN ${column} TO ${column}_`);
+    await query(
+      `UPDATE ${table} SET _odd = replace(_odd, '"${column}":', '"${column}_":') WHERE _odd IS NOT NULL`,
+    );
+  }
+  await addColumn(name, "_key_types", "text");
+  return columns;
+}
+
+/** Returns the condition for the rows that may have been merged, shown alike or left incomplete. */
+function isSuspect({ schema: { key, references } }: OldTableState, columns: ReadonlySet<string>): string {
+  const existing = (ids: readonly string[]) => ids.map(columnNameOf).filter((column) => columns.has(column));
+  return [
+    `_odd LIKE '%{"hex":%' OR _odd LIKE '%{"omitted":%'`,
+    ...existing(key).map((column) => `${quoteName(column)} IS NULL`),
+    ...existing(references.flatMap((each) => each.columns)).map(
+      (column) => `${quoteName(column)} IS NULL AND _odd LIKE ${quoteText(`%"${column}":%`)}`,
+    ),
+  ].join(" OR ");
 }

@@ -1,7 +1,11 @@
-import { writeFile } from "node:fs/promises";
+import { chmod, writeFile } from "node:fs/promises";
+import { join } from "node:path";
 import { t } from "tap";
-import { run, Shop } from "../../harness/fleet/company.ts";
+import { newDirectory } from "../../harness/bundle.ts";
+import { CollectorProcess, run, Shop } from "../../harness/fleet/company.ts";
+import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
+import { Postgres } from "../../harness/postgres.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 import { tellStories } from "./stories.ts";
@@ -58,6 +62,18 @@ t.test("head office in one SQLite file", async (t) => {
     t.match(await office.run("fleet plan typo.yaml"), /keep-purged names sales, which is not captured.*sale/);
   });
 
+  await t.test("a person settles a sale that may count twice", async (t) => {
+    for (const sql of ["INSERT INTO sale (id, cents) VALUES (-1, 0)", "DELETE FROM sale WHERE id = -1"])
+      await shop.execute(sql);
+    const twins = "SELECT count(*), count(purged_at) FROM sale WHERE _key = '[\"-1\"]'";
+    await company.untilRows("0421", twins, "1 1");
+    await shop.execute("INSERT INTO sale (id, cents) VALUES (-1, 0)");
+    await company.untilRows("0421", twins, "2 1");
+    await office.until("fleet status 0421", /degraded.*may count 1 row of sale twice/s);
+    await office.run(`fleet verify 0421 sale --doubles drop --collector ${collector.url}`);
+    t.strictSame(await company.rows(twins), ["1 0"]);
+  });
+
   await t.test("a person can read the file at any time, with any program", async (t) => {
     t.match(await query(total), { code: 0, stdout: /^cents\r?\n27000\r?\n$/ });
     t.match(await query("DELETE FROM sale"), { code: 1, stderr: /readonly/ });
@@ -71,5 +87,19 @@ t.test("head office in one SQLite file", async (t) => {
     await collector.kill();
     t.match(await query(total), { code: 0, stdout: /27005/ });
     t.match(await query("PRAGMA integrity_check"), { stdout: /^ok/m });
+  });
+
+  await t.test("a collector for PostgreSQL begins with the file's data", async (t) => {
+    await office.run(`fleet sql --file ${file}`, `VACUUM INTO '${office.path("head-office.db")}'`);
+    const disk = newDirectory("database");
+    await chmod(disk, 0o755);
+    const postgres = await Postgres.start(join(disk, "postgres"));
+    t.teardown(() => postgres.kill("SIGQUIT"));
+    const [port = 0] = await freePorts(1);
+    const moved = new CollectorProcess(office.directory, port, ["--into", postgres.url]);
+    moved.start();
+    t.teardown(() => moved.kill());
+    await moved.untilLogged(/Moved the data.*Collecting/s);
+    t.strictSame(await postgres.rows(total), [["27005"]]);
   });
 });

@@ -157,7 +157,11 @@ export class Company {
   /** Changes head office's database behind the collector's back. */
   async tamper(sql: string): Promise<void> {
     if (this.postgres) return void (await this.postgres.rows(sql));
-    await run(pathOf("sqlite3"), ["-cmd", `.timeout ${DEADLINE_MS}`, this.file, sql]);
+    await this.collector.kill();
+    await run(pathOf("sqlite3"), [this.file, sql]);
+    const from = this.collector.log.length;
+    this.collector.start();
+    await this.collector.untilLogged(/Collecting/, from);
   }
 
   /** Resolves with a function that restores the backup. */

@@ -152,7 +152,8 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
             await shop.settle();
             const queries = [
               `SELECT count(*), sum(cents) FROM ${parent}`,
-              `SELECT count(*) FROM (SELECT DISTINCT ${key} FROM ${parent}) AS keys`,
+              // A key with NULL equals no other key.
+              `SELECT count(*) FROM ${parent} AS one JOIN ${parent} AS other USING (${key})`,
               `SELECT count(*), sum(cents * n), sum(serial * id) FROM ${parent} JOIN ${child} USING (${key})`,
             ];
             const isExcused =

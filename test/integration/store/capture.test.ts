@@ -4,7 +4,7 @@ import type { SqlValue, StoreEntry } from "../../../agent/core/store/data/types.
 import { parameter } from "../../harness/parameter.ts";
 import { type Rng, seededRng } from "../../harness/rng.ts";
 import { transfer } from "../../harness/store/copy-snapshot.ts";
-import { entry, type StoreNode } from "../../harness/store/store-node.ts";
+import { commandEntry, entry, type StoreNode, timeOf } from "../../harness/store/store-node.ts";
 import { capturing, type Message, messagesOf, streamEntry } from "../../harness/store/stream-node.ts";
 
 const SEEDS = parameter("SEEDS", 2);
@@ -145,3 +145,25 @@ for (let seed = 1; seed <= SEEDS; seed++)
     t.strictSame(await messagesOf(other), await messagesOf(node));
     t.strictSame([other.store.stream, other.store.digest], [node.store.stream, node.store.digest]);
   });
+
+t.test(
+  "a key with NULL gets its rowid from the entry that raises the format, also after a restart",
+  async (t) => {
+    const node = await capturing(t, ["CREATE TABLE tag (id TEXT PRIMARY KEY)"], "tag");
+    const add = async (id: string) => {
+      await node.execute([`INSERT INTO tag VALUES (${id})`]);
+      return (await messagesOf(node)).at(-1)?.payload;
+    };
+    t.equal(
+      await add("NULL"),
+      '{"op":"insert","key":{"id":null},"row":{"id":null}}',
+      "as an older box has it",
+    );
+    await node.applyNext((index) =>
+      commandEntry(index, { kind: "upgrade", timeMs: timeOf(index), format: 2 }),
+    );
+    await node.reopen();
+    t.equal(await add("NULL"), '{"rowid":2,"op":"insert","key":{"id":null},"row":{"id":null}}');
+    t.equal(await add("'a'"), '{"op":"insert","key":{"id":"a"},"row":{"id":"a"}}');
+  },
+);

@@ -86,7 +86,7 @@ export function readShape(connection: SqliteConnection, wanted: string, format: 
   }));
   const references = readReferences(connection, name);
   const isNullable = found.some(([, pk, , , , notNull]) => pk !== "0" && notNull === "0");
-  const sendsRowid = format >= ROWID_FORMAT && keyIndex !== undefined && isNullable;
+  const sendsRowid = format >= ROWID_FORMAT && hasRowid && keyIndex !== undefined && isNullable;
   return { name, columns, key, references, identity: hasRowid ? [ROWID] : key, sendsRowid, conflicts };
 }
 
