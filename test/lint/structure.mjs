@@ -179,6 +179,7 @@ const FOLDERS = {
         "core/security/access-tokens.ts",
         "core/store/data/published.ts",
         "core/store/data/row-change.ts",
+        "core/store/sql/sql-tokens.ts",
         "core/store/data/stream.ts",
       ],
       ...["core/bus/bus.ts", "core/bus/broker-client.ts", "core/membership", "core/status", "platform"],

@@ -278,6 +278,7 @@ export class StateMachine {
         return NO_OUTCOME;
       case "upgrade":
         this.#state.upgrade(index, command.format);
+        this.app.upgrade(index, command);
         return NO_OUTCOME;
       case "objects":
         if (!this.app.has(index)) this.#copyTimeZone(command);
