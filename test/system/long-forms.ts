@@ -46,6 +46,7 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
   "system/etcd/kubernetes": { API_SERVERS: 3, OBJECTS: 1_000, COMPACTION_S: 30 },
   "unit/placement/plan-properties": { RUNS: 100_000 },
   "unit/sim/sim": { SEEDS: 1_000 },
+  "integration/store/restorable": { RUNS: 200 },
   "integration/store/capture": { SEEDS: 60 },
   "integration/store/determinism": { RESTART_STRIDE: 2 },
   "integration/store/determinism-property": { RUNS: 200 },

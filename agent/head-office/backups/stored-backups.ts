@@ -7,7 +7,7 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { isWebUrl } from "../../core/config/setting-kind.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { Backup } from "../../services/backup/backup.ts";
+import { type Backup, holdsDatabase } from "../../services/backup/backup.ts";
 import { asOf, type Repository, repositoriesOf, suspectIdOf } from "../../services/backup/repository.ts";
 import { listFiles, removeFile } from "../../services/backup/repository-files.ts";
 import { type RepositoryAccess, type ResticOptions, runRestic } from "../../services/backup/restic.ts";
@@ -17,6 +17,7 @@ import type { Fleet } from "../fleet/directory/fleet-file.ts";
 import { passwordPath, readPassword, secretPath, sitePaths } from "../fleet/directory/secrets.ts";
 import { backupsUrl } from "../fleet/directory/server.ts";
 import { selectKept, YEAR_MS } from "./retention.ts";
+import { tryRestore } from "./trial-restore.ts";
 
 /** Has the URL that the sites have in `backup-to`, but with a login that may delete. */
 const BUCKET_FILE = secretPath("backup-to.url");
@@ -48,7 +49,10 @@ export class StoredBackups {
     return (await this.#list(this.#places.flat())).sort((a, b) => b.arrivedMs - a.arrivedMs);
   }
 
-  /** Reads and verifies all data, except what has arrived after a theft. The site can back up meanwhile. Resolves with the number of backups. */
+  /**
+   * Reads and verifies all data, except what has arrived after a theft, and tries whether each backup of the database would restore. The site
+   * can back up meanwhile. Resolves with the number of backups.
+   */
   async check(): Promise<number> {
     let backups = 0;
     for (const repository of this.#places.flat()) {
@@ -57,7 +61,10 @@ export class StoredBackups {
         ? repository.access
         : await this.#asOfNow(repository, ["snapshots", "index"]);
       await this.#verify(repository, access, "--no-lock");
-      backups += (await this.#list([repository])).length;
+      const found = await this.#list([repository]);
+      for (const backup of found.filter(holdsDatabase))
+        await tryRestore(backup, repository.access, this.#options);
+      backups += found.length;
     }
     return backups;
   }

@@ -21,7 +21,9 @@ const DESK_COMMANDS: readonly Command[] = [
     summary: "at head office: read and verify the backups of these sites, or of all",
     operands: "[SITE...]",
     flags: [JSON_FLAG],
-    examples: { "trivet backup check 0421": "exits with 1 if any data is missing or damaged" },
+    examples: {
+      "trivet backup check 0421": "exits with 1 if any data is damaged, or a restore would refuse it",
+    },
     run: (args) =>
       forEachSite(args, async (site) => {
         const backups = await site.check();

@@ -28,6 +28,10 @@ export interface BackupPart {
 
 export const DATABASE = "database";
 
+export function holdsDatabase({ parts }: Backup): boolean {
+  return parts.some(({ name }) => name === DATABASE);
+}
+
 /** What a snapshot's tags say about it. */
 type Contents = Pick<Backup, "cluster" | "parts">;
 

@@ -1,6 +1,6 @@
 import type { Loaded } from "../../core/datastore/sql-service.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type Backup, DATABASE, formatBackupTime, type RestoredVolume } from "./backup.ts";
+import { type Backup, formatBackupTime, holdsDatabase, type RestoredVolume } from "./backup.ts";
 
 /** What a restore by time means. The command uses this to warn the person, and the site to do the work. */
 
@@ -39,7 +39,7 @@ export function backupsUntil(backups: readonly Backup[], untilMs: number): reado
 
 /** Returns the first of `backups` that holds the database. Throws `not-found` if there is none. */
 export function databaseBackupIn(backups: readonly Backup[], untilMs: number): Backup {
-  const found = backups.find(({ parts }) => parts.some(({ name }) => name === DATABASE));
+  const found = backups.find(holdsDatabase);
   if (found !== undefined) return found;
   throw new TrivetError(
     "not-found",

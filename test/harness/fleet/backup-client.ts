@@ -1,5 +1,6 @@
-import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { mkdir, mkdtemp, readFile, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { DatabaseSync } from "node:sqlite";
 import { type Backup, backupArguments, DATABASE } from "../../../agent/services/backup/backup.ts";
 import { type Repository, repositoriesOf } from "../../../agent/services/backup/repository.ts";
 import { type ResticOptions, runRestic } from "../../../agent/services/backup/restic.ts";
@@ -31,12 +32,20 @@ export class BackupClient {
     return { directory: this.#directory, cwd: this.#directory, signal: AbortSignal.timeout(WAIT_MS) };
   }
 
-  /** Backs up one file as the database. */
-  async backUp(contents: string | Buffer, takenMs = Date.now()): Promise<void> {
-    await mkdir(join(this.#directory, DATABASE), { recursive: true });
-    await writeFile(join(this.#directory, DATABASE, "file"), contents);
+  /** Backs up a database that `sql` creates, and one more file. */
+  async backUp(contents: string | Buffer, takenMs = Date.now(), sql = "CREATE TABLE t (a)"): Promise<void> {
+    const pathOf = (name: string) => join(this.#directory, DATABASE, name);
+    await rm(pathOf(""), { recursive: true, force: true });
+    await mkdir(pathOf(""));
+    await writeFile(pathOf("file"), contents);
+    await writeFile(pathOf("manifest.json"), JSON.stringify({ hasEtcd: false, kubernetes: null }));
+    {
+      using database = new DatabaseSync(pathOf("app.db"));
+      database.exec(sql);
+    }
+    const { size } = await stat(pathOf("app.db"));
     await this.open.create(this.#options());
-    const parts = [{ name: DATABASE, bytes: contents.length, claim: null }];
+    const parts = [{ name: DATABASE, bytes: size + contents.length, claim: null }];
     await runRestic(this.open.access, backupArguments({ cluster: "c1", parts, takenMs }), this.#options());
   }
 

@@ -6,6 +6,7 @@ import type { CommandResult, SessionGuard, SqlWrite } from "../data/types.ts";
 import { refuseDoubleQuotedText } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { withMemoryLimit } from "../engine/sqlite-wasm.ts";
+import { checkStatement } from "../sql/sql-check.ts";
 import { mayHoldQuotedText, readSqlShape } from "../sql/sql-shape.ts";
 import type { DryRunLimit } from "../store.ts";
 import type { DryRun } from "../worker-protocol.ts";
@@ -16,6 +17,8 @@ const LOSES_TRANSACTION = "The write was not applied: an AUTOINCREMENT table is 
 
 const GROWS =
   "Disk nearly full: the write was rejected because it would grow the database. Free some space, for example with DELETE or DROP TABLE.";
+
+const MAY_DEFINE = /\b(?:create|alter)\b/i;
 
 function writesTooMuch(bytesMax: number): string {
   const limit = `${Number((bytesMax / 2 ** 20).toFixed(1))} MiB`;
@@ -108,11 +111,15 @@ function runWrite(
     mayGrow ? null : file.usedBytes,
     isDeletion ? stream.appended.bytes : 0,
   ];
+  const mayDefine = statements.some(({ sql, isInternal }) => !isInternal && MAY_DEFINE.test(sql));
+  const schemaBefore = mayDefine ? readSchema(file) : null;
   const results = run();
   const appended = isDeletion ? stream.appended.bytes - appendedBefore : 0;
   const allowed = appended && 2 * (appended + PAGE_BYTES);
   if (usedBefore !== null && file.usedBytes > usedBefore + allowed)
     return new StatementError("disk-full", GROWS);
+  const unrestorable = schemaBefore && findUnrestorable(readSchema(file).difference(schemaBefore));
+  if (unrestorable) return unrestorable;
   if (!statements.some(({ sql }) => mayHoldQuotedText(sql))) return results;
   // `refuseDoubleQuotedText` changes the schema temporarily, so the cached statements become invalid.
   runner.noteSchemaChange();
@@ -123,4 +130,26 @@ function runWrite(
     if (error instanceof StatementError) return error;
     throw error;
   }
+}
+
+function readSchema({ connection }: DatabaseFile): Set<string> {
+  const rows = connection.readRows("SELECT sql FROM main.sqlite_schema WHERE sql IS NOT NULL");
+  return new Set(rows.map(([sql = ""]) => sql));
+}
+
+/**
+ * A restore checks each statement of the schema as if a client had sent it. But SQLite writes some of them itself, for ALTER TABLE or for a
+ * full-text index, and those may fail that check although the client's statement has passed.
+ */
+function findUnrestorable(added: ReadonlySet<string>): StatementError | null {
+  for (const sql of added) {
+    const check = checkStatement(sql);
+    // ANALYZE creates SQLite's own tables, which a restore does not check.
+    if (check.ok || sql.startsWith("CREATE TABLE sqlite_")) continue;
+    return new StatementError(
+      check.code,
+      `${check.message} The change would result in: ${sql.slice(0, 200)}`,
+    );
+  }
+  return null;
 }

@@ -13,7 +13,7 @@ import { type SqliteConnection, withReadOnly, withUnjournaled } from "../engine/
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { withFile } from "../engine/sync-files.ts";
 import { extractKeySpace, IS_SAVED_TABLE, listParts } from "../keyvalue/saved-key-space.ts";
-import { quoteText } from "../sql/sql-tokens.ts";
+import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import type { BackupPart } from "../store.ts";
 import { ORIGIN_TABLE } from "../stream/timelines.ts";
 import { createTables, listStoredTables } from "./add-database.ts";
@@ -57,13 +57,17 @@ export function validateUpload(
       if (!parts.includes("sql")) return { schema: [], parts };
       // Try the schema on an empty database first. VACUUM would also fail on a bad statement, but would not say which one.
       withUnjournaled(wasm, ":memory:", (empty) => createTables(empty, source));
+      const isOwn = hasOwnLayout(source);
       // Reopen the file for writing, because VACUUM ignores these PRAGMAs on a read-only connection.
       withUnjournaled(wasm, path, (writable) => {
         for (const pragma of [`page_size = ${PAGE_BYTES}`, "auto_vacuum = INCREMENTAL"])
           writable.run(`PRAGMA ${pragma}`);
         copyUserData(writable, tempPath);
       });
-      withUnjournaled(wasm, tempPath, requireUsable);
+      withUnjournaled(wasm, tempPath, (copy) => {
+        requireSafe(copy, isOwn);
+        if (!isOwn) requireWorking(copy);
+      });
       return { schema: source.readRows(SCHEMA).map(([sql = ""]) => sql), parts };
     });
     // Rename only after closing the database, because Windows cannot replace an open file.
@@ -89,12 +93,28 @@ function refuseUtf16(path: string): void {
   );
 }
 
-function requireUsable(database: SqliteConnection): void {
+/**
+ * True for a replica's file and for a backup of one, from any release. Few other databases have this layout. It is no proof of origin, so
+ * no check that protects the nodes may depend on it.
+ */
+function hasOwnLayout(source: SqliteConnection): boolean {
+  return (
+    source.readValue("PRAGMA page_size") === PAGE_BYTES &&
+    source.readValue("PRAGMA auto_vacuum") === INCREMENTAL_VACUUM
+  );
+}
+
+const INCREMENTAL_VACUUM = 2;
+
+/** Rejects what would harm the nodes. An index that does not match its table would stop every node at the first write that touches it. */
+function requireSafe(database: SqliteConnection, isOwn: boolean): void {
   database.run("PRAGMA ignore_check_constraints = ON");
-  // Check every table's integrity. An index that does not match its table would stop every node at the first write that touches it.
   for (const table of listStoredTables(database)) {
-    const problem = database.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
-    if (problem !== "ok")
+    const problem = findInconsistency(database, table);
+    if (problem === null) continue;
+    // A site can hold such a table, for example with a generated column that fails for old rows. Only its indexes must be right.
+    if (isOwn) database.run(`REINDEX main.${quoteName(table)}`);
+    else
       throw new StatementError(
         "not-loadable",
         `Table ${table} is inconsistent: ${problem}. If an index is at fault, run: sqlite3 FILE REINDEX`,
@@ -106,7 +126,23 @@ function requireUsable(database: SqliteConnection): void {
       "not-loadable",
       `A row in ${oversized} exceeds the limit of ${VALUE_BYTES_MAX / 2 ** 20} MiB.`,
     );
-  // Skip foreign keys that SQLite cannot check. CREATE TABLE accepts them, so even Trivet's own backups can contain one.
+}
+
+function findInconsistency(database: SqliteConnection, table: string): string | null {
+  try {
+    const verdict = database.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
+    return verdict === "ok" ? null : String(verdict);
+  } catch (error) {
+    return toErrorResult(error).message;
+  }
+}
+
+/**
+ * Rejects what has worked in another program, and would fail here. Migrations can leave the same defects in a site, and its backups must
+ * restore all the same, so this is only for foreign files.
+ */
+function requireWorking(database: SqliteConnection): void {
+  // Skip foreign keys that SQLite cannot check, because CREATE TABLE accepts them.
   requireParents(database, { skipsUncheckable: true });
   // The next check needs a journal to roll back its changes.
   database.run("PRAGMA journal_mode = MEMORY");

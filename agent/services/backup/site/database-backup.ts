@@ -5,23 +5,12 @@ import type { DatabaseService } from "../../../core/datastore/sql-service.ts";
 import { describeShortfall } from "../../../core/replica/disk-state.ts";
 import type { AgentStatus } from "../../../core/status/agent-status.ts";
 import type { Context } from "../../../platform/async/context.ts";
-import { bool, json, nullable, object, text } from "../../../platform/encoding/codec.ts";
 import { diskSpaceAt } from "../../../platform/files/disk-space.ts";
 import type { Scratch } from "../../../platform/files/scratch-directory.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { type BackedUpKubernetes, type BackupDestination, backupArguments, DATABASE } from "../backup.ts";
+import { atMost, FILES, MANIFEST } from "../database-files.ts";
 import { runRestic } from "../restic.ts";
-
-/**
- * The files in the directory `database` of a snapshot.
- *
- * `sql` is the replica's own file, which any SQLite can open. An export would be smaller, but VACUUM renumbers the pages, so that restic
- * would find little that it already has.
- */
-export const FILES = { sql: "app.db", etcd: "etcd.db", manifest: "manifest.json" } as const;
-
-/** `kubernetes` is the result of `BackedUpKubernetes.save`. */
-export const MANIFEST = json(object({ hasEtcd: bool, kubernetes: nullable(text) }));
 
 const CURRENT = { level: "linearizable", timeoutMs: 60_000 } as const;
 const PIECE_BYTES = 256 * 1024;
@@ -96,14 +85,11 @@ export async function writeScratch(
       "no-backup-space",
       `The box needs ${describeShortfall(missingBytes)} for a copy of the database.`,
     );
-  async function* bounded(): AsyncGenerator<Uint8Array> {
-    let leftBytes = bytes;
-    for await (const piece of pieces) {
+  async function* untilAborted(): AsyncGenerator<Uint8Array> {
+    for await (const piece of atMost(bytes, pieces)) {
       signal.throwIfAborted();
-      leftBytes -= piece.byteLength;
-      if (leftBytes < 0) throw new TrivetError("not-loadable", "The backup is larger than it claims to be.");
       yield piece;
     }
   }
-  return scratch.write(path, bounded());
+  return scratch.write(path, untilAborted());
 }

@@ -4,9 +4,10 @@ import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { type BackedUpVolumes, type Backup, type BackupStore, DATABASE } from "../backup.ts";
+import { bytesMaxOf, dumpArguments, FILES, parseManifest } from "../database-files.ts";
 import { runRestic } from "../restic.ts";
 import { backupsUntil, databaseBackupIn, type Restored, type RestoreRequest } from "../restore-request.ts";
-import { type DatabaseBackupOptions, FILES, MANIFEST, writeScratch } from "./database-backup.ts";
+import { type DatabaseBackupOptions, writeScratch } from "./database-backup.ts";
 import type { Turn } from "./turn.ts";
 
 const POLL_MS = 1_000;
@@ -16,7 +17,6 @@ const KUBERNETES_MS = 300_000;
 const STALL = { ms: 300_000, bytes: 16 * 1024 * 1024 };
 /** A backup of the present data that takes longer than this is repeated once, which sends only what was written meanwhile. */
 const BRIEF_MS = 10_000;
-const MANIFEST_BYTES_MAX = 64 * 1024;
 
 export interface RestoreOptions
   extends Context,
@@ -85,10 +85,8 @@ export class Restore {
       database.load(path, { isAdded: false, only, admitKeys: () => undefined, keptKeys });
     try {
       report("downloading the database");
-      const bytes = backup.parts.find(({ name }) => name === DATABASE)?.bytes ?? 0;
-      const download = (file: string, bytesMax = bytes) => this.#download(backup, file, bytesMax, signal);
-      const manifest = MANIFEST.tryDecode(await readFile(await download(FILES.manifest, MANIFEST_BYTES_MAX)));
-      if (manifest === null) throw new TrivetError("not-loadable", "The backup's manifest is malformed.");
+      const download = (file: string) => this.#download(backup, file, signal);
+      const manifest = parseManifest(await readFile(await download(FILES.manifest)));
       const etcd = parts.includes("etcd") && manifest.hasEtcd ? await download(FILES.etcd) : null;
       const sql = parts.includes("sql") ? await download(FILES.sql) : null;
       if (etcd !== null && manifest.kubernetes !== null) await this.#prepare(manifest.kubernetes, signal);
@@ -126,8 +124,9 @@ export class Restore {
     return backups.find(({ parts }) => parts.some(({ name }) => name === DATABASE)) ?? null;
   }
 
-  /** Resolves with the path of the copy. Unlike `restic restore`, this cannot be made to create links, or to fill the disk. */
-  async #download(backup: Backup, file: string, bytes: number, signal: AbortSignal): Promise<string> {
+  /** Resolves with the path of the copy. */
+  async #download(backup: Backup, file: string, signal: AbortSignal): Promise<string> {
+    const bytes = bytesMaxOf(backup, file);
     const { scratch, store, scope } = this.#options;
     const [path, directory] = [await scratch.nextPath(), await scratch.nextPath()];
     this.#scratchPaths.push(path, directory);
@@ -148,7 +147,7 @@ export class Restore {
       }
     }
     noteProgress();
-    await runRestic(access, ["dump", backup.id, `/${DATABASE}/${file}`], {
+    await runRestic(access, dumpArguments(backup, file), {
       directory,
       signal: AbortSignal.any([signal, stall.signal]),
       consume: (pieces) => writeScratch(this.#options, path, { bytes, pieces: watched(pieces), signal }),

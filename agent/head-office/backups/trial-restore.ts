@@ -1,0 +1,47 @@
+import { createWriteStream } from "node:fs";
+import { mkdtempDisposable, readFile } from "node:fs/promises";
+import { join } from "node:path";
+import { pipeline } from "node:stream/promises";
+import { prepareLoad } from "../../core/store/worker/prepare-load.ts";
+import { systemClock } from "../../platform/clock.ts";
+import { diskSpaceAt } from "../../platform/files/disk-space.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { type Backup, formatBackupTime } from "../../services/backup/backup.ts";
+import {
+  atMost,
+  bytesMaxOf,
+  dumpArguments,
+  FILES,
+  parseManifest,
+} from "../../services/backup/database-files.ts";
+import { type RepositoryAccess, type ResticOptions, runRestic } from "../../services/backup/restic.ts";
+
+/** Downloads a backup of the database, and prepares it as a restore does. Rejects with `backup-failed` if a restore would refuse it. */
+export async function tryRestore(
+  backup: Backup,
+  access: RepositoryAccess,
+  options: ResticOptions,
+): Promise<void> {
+  await using scratch = await mkdtempDisposable(join(options.directory, "restore-"));
+  const download = async (file: string): Promise<string> => {
+    const path = join(scratch.path, file);
+    const bytes = bytesMaxOf(backup, file);
+    // The size is a box's claim, and a box must not be able to fill this disk.
+    if (2 * bytes > (await diskSpaceAt(scratch.path).freeBytes()))
+      throw new Error(`${scratch.path} has no room for a trial restore. Set TMPDIR to a larger disk.`);
+    await runRestic(access, dumpArguments(backup, file), {
+      ...options,
+      consume: (pieces) => pipeline(atMost(bytes, pieces), createWriteStream(path)),
+    });
+    return path;
+  };
+  try {
+    const manifest = parseManifest(await readFile(await download(FILES.manifest)));
+    for (const only of manifest.hasEtcd ? (["sql", "etcd"] as const) : (["sql"] as const))
+      await prepareLoad(await download(FILES[only]), systemClock, { leaveBytes: 0, only });
+  } catch (cause) {
+    if (!isTrivetError(cause) || cause.code === "no-load-space") throw cause;
+    const message = `The backup of ${formatBackupTime(backup.arrivedMs)} cannot be restored. ${cause.message}`;
+    throw new TrivetError("backup-failed", message, { cause });
+  }
+}
