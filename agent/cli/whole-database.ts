@@ -11,7 +11,14 @@ import { runFileThread, storeWorkerUrl } from "../core/store/worker/worker-threa
 import { systemClock } from "../platform/clock.ts";
 import { systemErrorCode } from "../platform/files/directory.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
-import { errorForFailover, firstApi, parseResponse, readResponse, sendRequest } from "./api-client.ts";
+import {
+  callAgent,
+  errorForFailover,
+  firstApi,
+  parseResponse,
+  readResponse,
+  sendRequest,
+} from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import { printData } from "./command.ts";
 import { Progress, showWhile, uploadFile, withStallTimeout } from "./transfer.ts";
@@ -26,6 +33,8 @@ interface WantedBackup {
   readonly isOwn?: boolean;
   /** Include the etcd keys. A warning is printed if the agent omits them. */
   readonly hasKeys?: boolean;
+  /** Back up the data that the last restore has replaced. */
+  readonly isReplaced?: boolean;
 }
 
 const KEYS_LEFT_OUT =
@@ -40,8 +49,8 @@ export function fetchBackup(
   wanted: WantedBackup,
   path: string,
 ): Promise<number> {
-  const { isSql, hasKeys } = wanted;
-  const query = isSql ? "fmt=sql" : `only=${hasKeys ? "all" : "sql"}`;
+  const { isSql, hasKeys, isReplaced } = wanted;
+  const query = isSql ? "fmt=sql" : `only=${hasKeys || isReplaced ? "all" : "sql"}`;
   return firstApi(apis, async (api) => {
     const { bytes, lacksKeys } = await download(api, wanted, query, path).catch((error: unknown) => {
       if (!isTrivetError(error, "no-backup-space")) throw error;
@@ -52,9 +61,26 @@ export function fetchBackup(
   });
 }
 
+/** Moves the data that a restore has replaced from the boxes to `path`. Resolves with false if the agent has none. */
+export async function takeReplaced(apis: readonly ApiAddress[], path: string): Promise<boolean> {
+  try {
+    await fetchBackup(apis, { isReplaced: true }, path);
+  } catch (error) {
+    if (isTrivetError(error, "not-found")) return false;
+    throw error;
+  }
+  await callAgent(apis, "/db/replaced", "DELETE");
+  return true;
+}
+
 /** Requests `/db/backup?QUERY` and saves the response to the file `to`, or to stdout if `to` is `-`. */
-function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: string): Promise<Downloaded> {
-  const path = `/db/backup?${query}${isOwn ? "&noleader" : ""}`;
+function download(
+  api: ApiAddress,
+  { isOwn, isReplaced }: WantedBackup,
+  query: string,
+  to: string,
+): Promise<Downloaded> {
+  const path = `/db/${isReplaced ? "replaced" : "backup"}?${query}${isOwn ? "&noleader" : ""}`;
   // Hide the progress line if the backup itself is written to the terminal, where the two would be mixed.
   const progress = new Progress("received", to !== "-" || !process.stdout.isTTY);
   return withStallTimeout(api, { progress }, async (meter, signal) => {
@@ -68,6 +94,10 @@ function download(api: ApiAddress, { isOwn }: WantedBackup, query: string, to: s
         responseBytesMax: Infinity,
       });
       const incoming = await showWhile(() => "the agent is making the backup", response);
+      if (isReplaced && incoming.statusCode === 404) {
+        incoming.destroy();
+        throw new TrivetError("not-found", `${api.url} has no copy of it.`);
+      }
       if (incoming.statusCode !== 200)
         throw errorForFailover(await readResponse(api, incoming), UNAVAILABLE_STATUSES);
       // The callback can ignore errors, because an error destroys both streams and `saveAs` then throws it.
@@ -114,13 +144,21 @@ const IN_DOUBT: Readonly<Record<Purpose, string>> = {
   add: "Either all of the data was added, or none. You can safely retry: the retry fails if the tables already exist.",
 };
 
+interface Upload extends Pick<LoadRequest, "only"> {
+  readonly purpose: Purpose;
+  readonly path: string;
+  /** Has the boxes keep the data that is replaced, for `takeReplaced`. */
+  readonly keeps?: boolean;
+}
+
 /** Uploads an SQLite file, which is loaded atomically. The result has no `keys` field if etcd keys are not involved. */
 export async function sendDatabase(
   apis: readonly ApiAddress[],
-  { purpose, path, only }: Pick<LoadRequest, "only"> & { readonly purpose: Purpose; readonly path: string },
+  { purpose, path, only, keeps }: Upload,
 ): Promise<Partial<Loaded>> {
   const { size } = await stat(path);
-  const target = `${PATHS[purpose]}${only === undefined ? "" : `?only=${only}`}`;
+  const query = new URLSearchParams({ ...(only && { only }), ...(keeps && { keep: "true" }) });
+  const target = query.size === 0 ? PATHS[purpose] : `${PATHS[purpose]}?${query}`;
   const upload = { target, path, size, whenSent: "upload complete; the nodes are loading the data" };
   return firstApi(apis, async (api) => {
     const response = await uploadFile(api, upload).catch((error: unknown) => {
@@ -155,11 +193,17 @@ async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: strin
   const { directory } = temporary;
   const [sqlPath, backupPath] = [join(directory, "app.db"), join(directory, "backup")];
   const raw = await download(api, wanted, "fmt=raw", sqlPath);
-  const keysPath = raw.lacksKeys && hasKeys && !isSql ? join(directory, "keys.db") : null;
-  if (keysPath !== null) await download(api, wanted, "only=etcd", keysPath);
+  // This download has the objects too, and only those that the client may read.
+  const restPath = join(directory, "rest.db");
+  if (!isSql) await download(api, wanted, "only=etcd", restPath);
+  const keysPath = raw.lacksKeys && (hasKeys || wanted.isReplaced) && !isSql ? restPath : null;
+  const objects = isSql
+    ? null
+    : { objectsPath: restPath, messagesPath: restPath, tokensPath: restPath, ownKinds: [] };
   const format = isSql ? "sql" : "database";
-  await writeBackup({ sqlPath, keysPath, path: backupPath, format, bytes: raw.bytes, leaveBytes: 0 }, (job) =>
-    runFileThread(storeWorkerUrl(), systemClock, job),
+  await writeBackup(
+    { sqlPath, keysPath, objects, path: backupPath, format, bytes: raw.bytes, leaveBytes: 0 },
+    (job) => runFileThread(storeWorkerUrl(), systemClock, job),
   );
   const { size: bytes } = await stat(backupPath);
   await rm(sqlPath);

@@ -3,7 +3,7 @@ import { dirname, join } from "node:path";
 import type { Loaded } from "../../core/datastore/sql-service.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { count } from "../../platform/text/count.ts";
-import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type Backup, formatBackupTime } from "../../services/backup/backup.ts";
 import {
   backupsUntil,
@@ -11,7 +11,7 @@ import {
   parseBackupTime,
   type Restored,
 } from "../../services/backup/restore-request.ts";
-import { API_FLAG } from "../api-flags.ts";
+import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { fetchBackups, runBackupJob } from "../backup-jobs.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
 import {
@@ -27,7 +27,7 @@ import {
 import { confirm, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { formatMib } from "../transfer.ts";
-import { fetchBackup, sendDatabase } from "../whole-database.ts";
+import { fetchBackup, sendDatabase, takeReplaced } from "../whole-database.ts";
 
 const SUBJECTS = { sql: "The SQL tables", etcd: "The etcd keys", all: "All data" } as const;
 type Part = keyof typeof SUBJECTS;
@@ -40,7 +40,10 @@ export const restoreCommand: Command = {
   operands: "TIME|FILE",
   flags: [
     { name: "app", placeholder: "NAME", doc: "restore this app's volumes instead of the SQL tables" },
-    { name: "all", doc: "restore the SQL tables, the etcd keys (Kubernetes' objects) and every volume" },
+    {
+      name: "all",
+      doc: "restore the SQL tables, the etcd keys (Kubernetes' objects), the objects, the retained messages and every volume",
+    },
     { name: "only", placeholder: "PART", doc: "restore one part: sql (the default) or etcd" },
     { name: "no-backup", doc: "do not back up the present database first" },
     YES_FLAG,
@@ -83,6 +86,7 @@ async function restoreTime(args: ParsedArguments, part: Part, untilMs: number): 
   const flag = { sql: "", etcd: " --only etcd", all: " --all" }[part];
   printResult(args, restored, [
     ...(backup ? [`Restored ${describeBackup(backup)}: ${describeLoaded(restored)}.`] : []),
+    ...describeRest(restored),
     ...volumes.map(({ claim, backup }) =>
       backup
         ? `Restored the volume ${claim} from the backup of ${formatBackupTime(backup.arrivedMs)}.`
@@ -115,16 +119,60 @@ async function restoreFile(args: ParsedArguments, part: Part): Promise<void> {
   await confirm(`${SUBJECTS[part]} will be replaced with the contents of ${path}.`, apis, args);
   const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
   const isBackedUp = !args.has("no-backup");
-  if (isBackedUp) await fetchBackup(apis, { hasKeys: part !== "sql" }, replaced);
-  const sent = { purpose: "replace", path, only: part === "all" ? undefined : part } as const;
+  if (isBackedUp) {
+    const earlier = replaced.replace(/\.db$/, "-earlier.db");
+    if (await takeReplaced(apis, earlier))
+      printNote(`The data that an interrupted restore has replaced is saved in ${earlier}.`);
+    // This shows that the backup can be made, and it stays if the exact one cannot be fetched.
+    await fetchBackup(apis, { hasKeys: part !== "sql" }, replaced);
+  }
+  const sent = {
+    purpose: "replace",
+    path,
+    only: part === "all" ? undefined : part,
+    keeps: isBackedUp,
+  } as const;
   const loaded = await sendDatabase(apis, sent).catch(async (error: unknown) => {
     const isNotApplied = isTrivetError(error) && error.code !== "outcome-unknown";
     if (isBackedUp && isNotApplied) await rm(replaced, { force: true });
+    if (isBackedUp && !isNotApplied)
+      await saveReplaced(apis, replaced).catch((why) => printNote(messageOf(why)));
     throw error;
   });
-  const note = isBackedUp ? `\nThe previous data is saved in ${replaced}.` : "";
+  if (isBackedUp)
+    await saveReplaced(apis, replaced).catch((cause: unknown) => {
+      throw new TrivetError(
+        "backup-failed",
+        `Restored ${path}: ${describeLoaded(loaded)}.\n${messageOf(cause)}`,
+        { cause },
+      );
+    });
   const response = { ...loaded, ...(isBackedUp && { replaced }) };
-  printResult(args, response, `Restored ${path}: ${describeLoaded(loaded)}.${note}`);
+  printResult(args, response, [
+    `Restored ${path}: ${describeLoaded(loaded)}.`,
+    ...describeRest(loaded),
+    ...(isBackedUp ? [`The previous data is saved in ${replaced}.`] : []),
+  ]);
+}
+
+/** Overwrites the backup at `path` with one that has every write up to the restore. */
+async function saveReplaced(apis: readonly ApiAddress[], path: string): Promise<void> {
+  const lack = `${path} has the previous data, but may lack the writes that arrived during the restore`;
+  const isSaved = await takeReplaced(apis, path).catch((cause: unknown) => {
+    const advice = "If the boxes have them, this saves them: curl -o FILE 127.0.0.1:4001/db/replaced";
+    throw new TrivetError("backup-failed", `${lack}: ${messageOf(cause)}\n${advice}`, { cause });
+  });
+  if (!isSaved)
+    printNote(`${lack}, because the agent has kept no copy of them. An older release keeps none.`);
+}
+
+function describeRest({ rest }: Partial<Loaded>): readonly string[] {
+  if (rest === undefined) return [];
+  const tokens =
+    rest.tokens.length === 0 ? "no access tokens" : `the access tokens ${rest.tokens.join(", ")}`;
+  return [
+    `Restored ${count(rest.objects, "object")}, ${count(rest.messages, "retained message")} and ${tokens}.`,
+  ];
 }
 
 function describeLoaded({ rows, keys }: Partial<Loaded>): string {

@@ -77,6 +77,9 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
   // Replacing the whole database requires more than the writer role.
   router.route("/db/load", { POST: "local" }, orLeader(upload("any")));
   router.route("/boot", { POST: "local" }, upload("database"));
+  router.route("/db/replaced", { GET: "local", DELETE: "local" }, (request) =>
+    backups.serveReplaced(request),
+  );
   // The writer role is enough, because this route only adds tables, which SQL can do too. `trivet sql` uses it for large dumps.
   router.route("/db/add", write, upload("addition"));
 

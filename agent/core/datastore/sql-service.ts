@@ -1,6 +1,7 @@
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { TransactionRequest, TransactionResponse } from "../replica/transaction-request.ts";
+import type { ReplacedPaths } from "../store/data/replaced.ts";
 import type { StoreSnapshot } from "../store/data/snapshot.ts";
 import type {
   CommandResult,
@@ -78,7 +79,26 @@ export const READ_LEVELS = ["none", "weak", "linearizable", "strong"] as const;
  */
 export type ReadLevel = (typeof READ_LEVELS)[number] | "applied";
 
-export type BackupRequest = Omit<BackupOptions, "leaveBytes"> & QueryOptions;
+export interface BackupRequest extends Omit<BackupOptions, "leaveBytes" | "objects">, QueryOptions {
+  /** If present, a database also gets the users' objects and the retained messages. */
+  readonly objects?: "with-tokens" | "without-tokens" | undefined;
+}
+
+export interface ObjectsRequest {
+  /** The backup with the objects and the retained messages. `prepareLoad` must have unpacked it. */
+  readonly path: string;
+  /** Likewise for the access tokens, or null to restore none. */
+  readonly tokensPath: string | null;
+  /** An object that has been written after this revision stays as it is, because no backup has that write. */
+  readonly keptAfter: number;
+}
+
+/** The numbers of objects and retained messages that have come back, and the names of the tokens. */
+export interface RestoredObjects {
+  readonly objects: number;
+  readonly messages: number;
+  readonly tokens: readonly string[];
+}
 
 export interface LoadRequest {
   /** Adds the file's tables to the existing tables instead of replacing them. Fails if any name is in both. */
@@ -89,12 +109,35 @@ export interface LoadRequest {
   readonly admitKeys: () => void;
   /** Called before the key space is restored. See `Service.keptKeys`. */
   readonly keptKeys: () => Promise<readonly string[]>;
+  /** If present, a load of all parts also restores the file's objects. */
+  readonly objects?: Pick<ObjectsRequest, "keptAfter"> & { readonly mayAddTokens: boolean };
 }
 
 /** The number of rows and etcd keys that were loaded. Null means that the part was left unchanged. */
 export interface Loaded {
   readonly rows: number | null;
   readonly keys: number | null;
+  /** Absent unless objects were to be restored, and the backup has some. */
+  readonly rest?: RestoredObjects;
+}
+
+/** This node's copy of what a restore has replaced. */
+export interface Replaced {
+  readonly revision: number;
+  readonly paths: ReplacedPaths;
+}
+
+/** Has the replicas keep what a restore replaces, until it is saved. See `REPLACED_KEY`. The methods reject as `ObjectsService` does. */
+export interface ReplacedData {
+  /**
+   * Call this before the load. `savedTo` says whether the site or the client saves the copy. Resolves with the revision for `release`.
+   * Rejects with `conflict` if the copy of an earlier restore has not been saved.
+   */
+  keep(savedTo: "repository" | "file"): Promise<number>;
+  /** Resolves with null if this node has no copy. */
+  find(): Promise<Replaced | null>;
+  /** Has all replicas delete their copies. Does nothing if they have already, or if another restore has begun. */
+  release(revision: number): Promise<void>;
 }
 
 /** Backs up, restores and vacuums the user's data. */
@@ -115,4 +158,7 @@ export interface DatabaseService {
    * Rejects with `not-a-database`, `not-loadable`, `too-expensive`, `no-load-space`, `load-superseded`, or like a write in a session.
    */
   load(path: string, request: LoadRequest): Promise<Loaded>;
+  /** Puts back a backup's objects, and those of its retained messages and tokens that are missing. Rejects like a write. */
+  restoreObjects(request: ObjectsRequest): Promise<RestoredObjects>;
+  readonly replaced: ReplacedData;
 }

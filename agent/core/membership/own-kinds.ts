@@ -25,9 +25,11 @@ const ROUTINE_KINDS: readonly string[] = [
   "time-zone",
 ];
 
+export const INTERNAL_KINDS: readonly string[] = [...SECRET_KINDS, ...ROUTINE_KINDS];
+
 /** True if the cluster writes objects of this kind itself. Clients can only read them. */
 export function isInternalKind(kind: string): boolean {
-  return isSecretKind(kind) || ROUTINE_KINDS.includes(kind);
+  return INTERNAL_KINDS.includes(kind);
 }
 
 /** True for the internal kinds that only admins may read. */

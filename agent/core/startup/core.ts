@@ -22,6 +22,7 @@ import { watchClusterNodes } from "../membership/controller/cluster-nodes.ts";
 import { maybeFollowToken } from "../membership/controller/end-cluster.ts";
 import { DataDirectory } from "../membership/data/data-directory.ts";
 import { Membership } from "../membership/lifecycle/membership.ts";
+import { INTERNAL_KINDS } from "../membership/own-kinds.ts";
 import { announcedResources } from "../membership/presence.ts";
 import { SyncTimes } from "../placement/measure/disk-latency.ts";
 import { systemHardware } from "../placement/measure/hardware.ts";
@@ -239,7 +240,14 @@ export function openCluster(
   const others = () => announcedResources(bus.peers().values(), data.clusterId);
   const datastore = {
     ...createServices(membership.datastore, clock),
-    database: clusterDatabase({ datastore: membership.datastore, clock, disk: diskWatch, others }),
+    database: clusterDatabase({
+      datastore: membership.datastore,
+      clock,
+      disk: diskWatch,
+      others,
+      directory: data.path,
+      ownKinds: INTERNAL_KINDS,
+    }),
   };
 
   const { objects } = datastore;

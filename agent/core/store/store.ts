@@ -1,5 +1,7 @@
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Changes, KvView, SpaceView } from "./data/kv.ts";
+import type { ReplacedPaths } from "./data/replaced.ts";
+import type { ObjectSources } from "./data/saved-objects.ts";
 import type { SnapshotStore, StoreSnapshot } from "./data/snapshot.ts";
 import type { StreamView } from "./data/stream.ts";
 import type {
@@ -247,7 +249,11 @@ export type BackupPart = "sql" | "etcd";
 export interface BackupOptions {
   readonly format: BackupFormat;
   /** If omitted, both parts are included. The `sql` format never includes the key space. */
-  readonly only?: BackupPart | undefined;
+  readonly only?: BackupPart | "objects" | undefined;
+  /** If present, a database also gets the users' objects and the retained messages. */
+  readonly objects?: (Pick<ObjectSources, "ownKinds"> & { readonly hasTokens: boolean }) | undefined;
+  /** The files to read in place of the live ones. */
+  readonly replaced?: ReplacedPaths | undefined;
   /** The free space that must remain on the target disk. */
   readonly leaveBytes: number;
 }

@@ -39,6 +39,7 @@ export async function tryRestore(
     const manifest = parseManifest(await readFile(await download(FILES.manifest)));
     for (const only of manifest.hasEtcd ? (["sql", "etcd"] as const) : (["sql"] as const))
       await prepareLoad(await download(FILES[only]), systemClock, { leaveBytes: 0, only });
+    if (manifest.hasObjects) await prepareLoad(await download(FILES.objects), systemClock, { leaveBytes: 0 });
   } catch (cause) {
     if (!isTrivetError(cause) || cause.code === "no-load-space") throw cause;
     const message = `The backup of ${formatBackupTime(backup.arrivedMs)} cannot be restored. ${cause.message}`;

@@ -80,7 +80,11 @@ export interface BackupSource {
   /** The Unix time in milliseconds at which a volume was created or replaced. */
   readonly createdMs?: number;
   /** Makes the snapshot in a repository that exists. Only the box `nodeId` calls it. Rejects with a message for the site's status. */
-  backUp(target: BackupDestination): Promise<{ readonly takenMs: number }>;
+  backUp(
+    target: BackupDestination,
+  ): Promise<{ readonly takenMs: number; readonly tokens?: readonly number[] }>;
+  /** True if a backup whose result had these `tokens` must be followed by another now. See `TokenWatch`. */
+  isOutdated?(tokens: readonly number[]): boolean;
 }
 
 export interface BackupDestination {

@@ -1,4 +1,4 @@
-import { bool, json, nullable, object, text } from "../../platform/encoding/codec.ts";
+import { bool, json, nullable, object, optional, text } from "../../platform/encoding/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type Backup, DATABASE } from "./backup.ts";
 
@@ -8,15 +8,24 @@ import { type Backup, DATABASE } from "./backup.ts";
  * `sql` is the replica's own file, which any SQLite can open. An export would be smaller, but VACUUM renumbers the pages, so that restic
  * would find little that it already has.
  */
-export const FILES = { sql: "app.db", etcd: "etcd.db", manifest: "manifest.json" } as const;
+export const FILES = {
+  sql: "app.db",
+  etcd: "etcd.db",
+  objects: "objects.db",
+  manifest: "manifest.json",
+} as const;
 
 interface Manifest {
   readonly hasEtcd: boolean;
+  /** Absent in the backups of earlier releases. */
+  readonly hasObjects?: boolean | undefined;
   /** The result of `BackedUpKubernetes.save`. */
   readonly kubernetes: string | null;
 }
 
-export const MANIFEST = json(object<Manifest>({ hasEtcd: bool, kubernetes: nullable(text) }));
+export const MANIFEST = json(
+  object<Manifest>({ hasEtcd: bool, kubernetes: nullable(text), hasObjects: optional(bool) }),
+);
 const MANIFEST_BYTES_MAX = 64 * 1024;
 
 /** Throws `not-loadable`. */

@@ -7,7 +7,7 @@ import { type Backup, formatBackupTime, holdsDatabase, type RestoredVolume } fro
 export interface RestoreRequest {
   /** The last millisecond, as a Unix time, of the second that the person has named. */
   readonly untilMs: number;
-  readonly parts: readonly ("sql" | "etcd" | "volumes")[];
+  readonly parts: readonly ("sql" | "etcd" | "objects" | "volumes")[];
   /** The namespace whose volumes are restored, or null for all. */
   readonly namespace: string | null;
   /** Whether the present database is backed up before it is replaced. */
@@ -17,7 +17,7 @@ export interface RestoreRequest {
 export interface Restored extends Loaded {
   /** The backup of the database, or null if only volumes were restored. */
   readonly backup: Backup | null;
-  /** The backup of the database as it was just before, or null if none was made or it cannot be listed. */
+  /** The backup of the database as it was just before, or null if none was to be made. */
   readonly previous: Backup | null;
   readonly volumes: readonly RestoredVolume[];
 }

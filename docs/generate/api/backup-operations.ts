@@ -1,4 +1,5 @@
 import type { Backup, BackupPart } from "../../../agent/services/backup/backup.ts";
+import { RESTORED_OBJECTS } from "./data-operations.ts";
 import { type Content, ERROR, json, type Operation } from "./operation.ts";
 import {
   boolean,
@@ -80,11 +81,10 @@ export const BACKUP_OPERATIONS: readonly Operation[] = [
       "Restores the last backups that had arrived by a given time. To undo that, restore the backup in `previous`.",
     parameters: {
       time: text("A time such as `2027-01-04T03:00:12Z`. It is required."),
-      only: oneOf("What to restore. The default is `sql`. `all` includes the volumes.", [
-        "sql",
-        "etcd",
-        "all",
-      ]),
+      only: oneOf(
+        "What to restore. The default is `sql`. `all` includes the volumes, the objects, the retained messages and the tokens.",
+        ["sql", "etcd", "all"],
+      ),
       app: text("Restores only this app's volumes."),
       backup: boolean("With `false`, the present database is not backed up first."),
       ...FOLLOW,
@@ -95,6 +95,7 @@ export const BACKUP_OPERATIONS: readonly Operation[] = [
         previous: nullable(BACKUP),
         rows: nullable(integer("The number of rows, or null if the SQL tables are unchanged.")),
         keys: nullable(integer("The number of etcd keys, or null if they are unchanged.")),
+        rest: RESTORED_OBJECTS,
         volumes: list(
           "A claim without a backup is unchanged.",
           shape("", {

@@ -1,4 +1,4 @@
-import { type Loaded, READ_LEVELS } from "../../../agent/core/datastore/sql-service.ts";
+import { type Loaded, READ_LEVELS, type RestoredObjects } from "../../../agent/core/datastore/sql-service.ts";
 import { bytes, type Content, ERROR, json, type Operation, PRETTY } from "./operation.ts";
 import {
   alwaysTrue,
@@ -86,6 +86,13 @@ const RESULTS = json(
     ),
   ),
 );
+export const RESTORED_OBJECTS = optional(
+  object<RestoredObjects>("What has come back besides the tables and the etcd keys.", {
+    objects: integer("The number of objects."),
+    messages: integer("The number of retained messages."),
+    tokens: list("The names of the access tokens. Only an admin can restore them.", text("")),
+  }),
+);
 const LOADED = json(
   named(
     "LoadResults",
@@ -95,11 +102,12 @@ const LOADED = json(
         RESULT,
       ),
       loaded: optional(
-        object<Loaded>("Present if the upload or the cluster has etcd keys.", {
+        object<Loaded>("Present if the upload has objects, or if it or the cluster has etcd keys.", {
           rows: nullable(
             integer("The number of loaded rows, or null if the SQL tables were left unchanged."),
           ),
           keys: nullable(integer("The number of loaded etcd keys, or null if the keys were left unchanged.")),
+          rest: RESTORED_OBJECTS,
         }),
       ),
     }),
@@ -285,7 +293,7 @@ export const SQL_OPERATIONS: readonly Operation[] = [
     role: "reader",
     id: "backUp",
     description:
-      "Downloads a backup. A SQLite file includes the etcd keys only if the client has the role `admin`. If the etcd API listens on loopback, the role `local` is enough. `fmt=raw` and `only=etcd` need the same role.",
+      "Downloads a backup. A SQLite file includes the etcd keys only if the client has the role `admin`. If the etcd API listens on loopback, the role `local` is enough. `fmt=raw` and `only=etcd` need the same role. The file has the objects and the retained messages, and for an admin also the hashes of the access tokens.",
     parameters: {
       fmt: oneOf(
         "The default, `binary`, is a SQLite file, and so is `delete`. `sql` is a dump. `raw` is the node's own database file, which needs no free space on the node.",
@@ -324,9 +332,28 @@ export const SQL_OPERATIONS: readonly Operation[] = [
     id: "boot",
     description:
       "Replaces all data with a SQLite file, for rqlite's clients. Unlike `/db/load`, it does not accept SQL.",
-    parameters: { ...ONLY, ...PRETTY },
+    parameters: {
+      ...ONLY,
+      keep: boolean("Has every replica keep the data that is replaced, until `DELETE /db/replaced`."),
+      ...PRETTY,
+    },
     body: DATABASE,
     response: LOADED,
+  },
+  {
+    route: "GET /db/replaced",
+    role: "local",
+    id: "getReplaced",
+    description:
+      "Downloads a backup with every write up to the last `POST /boot?keep`. It takes the parameters of `GET /db/backup`. The status is 404 if this node keeps no such data.",
+    response: { "application/vnd.sqlite3": bytes("A SQLite file.") },
+  },
+  {
+    route: "DELETE /db/replaced",
+    role: "local",
+    id: "discardReplaced",
+    description: "Has every replica delete the data that `POST /boot?keep` has kept.",
+    response: json(shape("An empty object.", {})),
   },
   {
     route: "POST /db/add",

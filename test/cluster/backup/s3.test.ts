@@ -1,9 +1,13 @@
 import { spawn } from "node:child_process";
-import { mkdir, readFile, writeFile } from "node:fs/promises";
+import { mkdir, readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { DatabaseSync } from "node:sqlite";
 import { type Test, t } from "tap";
+import { hashAccessToken } from "../../../agent/core/security/access-tokens.ts";
 import { BACKUP_OPERATIONS } from "../../../docs/generate/api/backup-operations.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import type { AgentProcess } from "../../harness/agent-process.ts";
+import { connectDevice } from "../../harness/clients/mqtt-site.ts";
 import { run } from "../../harness/fleet/company.ts";
 import { Office, WAIT_MS } from "../../harness/fleet/desk.ts";
 import { freePorts } from "../../harness/free-ports.ts";
@@ -39,6 +43,11 @@ t.test("backups on S3", async (t) => {
     return cluster.untilLed();
   };
   const flags = ["--backup-to", urlWith("se/cret"), "--backup-password", PASSWORD];
+  const resticEnvironment = (prefix: string) => ({
+    PATH: process.env["PATH"],
+    RESTIC_PASSWORD: PASSWORD,
+    RESTIC_REPOSITORY: join(desk, "s3/bucket", prefix),
+  });
   // These two need a minute before they report anything.
   const refused = await open(...flags, "--backup-to", urlWith("wrong"), "--backup-interval", "60");
   const keyless = await open("--backup-to", urlWith("se/cret"));
@@ -48,10 +57,7 @@ t.test("backups on S3", async (t) => {
     await shop.execute(["CREATE TABLE sale (what)", "INSERT INTO sale VALUES ('tea'), (randomblob(900000))"]);
     const [time = ""] = /^\S+Z/m.exec(await operate(shop, "backup", "create")) ?? [];
     t.notMatch(shop.lines.join(), /cret|some length/, "no secret is logged");
-    const env = {
-      ...{ PATH: process.env["PATH"], RESTIC_PASSWORD: PASSWORD },
-      RESTIC_REPOSITORY: join(desk, "s3/bucket/own"),
-    };
+    const env = resticEnvironment("own");
     const script =
       "restic --no-cache --no-lock dump latest /database/app.db > plain.db && sqlite3 plain.db 'SELECT count(*) FROM sale'";
     t.equal((await run("sh", ["-c", script], { cwd: desk, env })).stdout, "2\n");
@@ -75,6 +81,129 @@ t.test("backups on S3", async (t) => {
       assertDescribed(route, 200, "application/json", await response.text());
     }
   });
+
+  await t.test("a till sells through restores, and no sale is lost", async (t) => {
+    const cluster = await TestCluster.start(3, [...flags, "--backup-to", `${urlWith("se/cret")}-till`]);
+    t.teardown(() => cluster.end());
+    const leader = await cluster.untilLed();
+    const [follower = leader] = cluster.agents.filter((agent) => agent !== leader);
+    await leader.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY)"]);
+    const [time = ""] = /^\S+Z/m.exec(await operate(leader, "backup", "create")) ?? [];
+    const file = join(desk, "empty.db");
+    await operate(leader, "backup", "create", file);
+    const sold = new Set<unknown>();
+    const closing = new AbortController();
+    t.teardown(() => closing.abort());
+    const selling = (async () => {
+      for (let id = 1; !closing.signal.aborted; id++) {
+        const { results } = await leader.execute([["INSERT INTO sale VALUES (?)", id]]);
+        if (results?.[0]?.rows_affected === 1) sold.add(id);
+      }
+    })();
+    const saved = new Set<unknown>();
+    const readFrom = (path: string) => {
+      using database = new DatabaseSync(path);
+      for (const { id } of database.prepare("SELECT id FROM sale").all()) saved.add(id);
+    };
+    const readBackup = async (id: string) => {
+      const script = `restic --no-cache --no-lock dump ${id} /database/app.db > ${id}.db`;
+      await run("sh", ["-c", script], { cwd: desk, env: resticEnvironment("own-till") });
+      readFrom(join(desk, `${id}.db`));
+    };
+    const list = async (): Promise<{ id: string }[]> =>
+      JSON.parse(await operate(leader, "backup", "list", "--json")).backups;
+
+    for (const box of [leader, follower, leader, follower, leader])
+      await readBackup(JSON.parse(await operate(box, "restore", time, "--json")).previous.id);
+    readFrom(JSON.parse(await operate(follower, "restore", file, "--json")).replaced);
+
+    // The box dies after the load. Another one uploads what was replaced.
+    const copiesOn = async ({ directory }: AgentProcess) =>
+      (await readdir(join(directory, "replaced"), { recursive: true }).catch(() => [])).filter((name) =>
+        name.endsWith("sql.db"),
+      );
+    const untilNoCopies = () =>
+      until("the copies are deleted", DEADLINE_MS, async () => (await copiesOn(leader)).length === 0 || null);
+    await untilNoCopies();
+    const known = new Set((await list()).map(({ id }) => id));
+    const interrupted = operate(follower, "restore", time).catch(String);
+    await until("the load", DEADLINE_MS, async () => (await copiesOn(leader))[0] ?? null);
+    await follower.kill();
+    await interrupted;
+    await untilNoCopies();
+    for (const { id } of await list()) if (!known.has(id)) await readBackup(id);
+
+    closing.abort();
+    await selling;
+    for (const [id] of await leader.rows("SELECT id FROM sale")) saved.add(id);
+    t.ok(sold.size > 7, `${sold.size} sales`);
+    t.strictSame([...sold.difference(saved)], []);
+  });
+
+  await t.test(
+    "a rebuild brings back objects, retained messages and the tokens that are still valid",
+    async (t) => {
+      const openBox = async () => {
+        const [mqtt = 0] = await freePorts(1);
+        const own = ["--backup-to", `${urlWith("se/cret")}-rebuilt`, "--device-mqtt", `127.0.0.1:${mqtt}`];
+        return Object.assign(await open(...flags, ...own), { mqtt });
+      };
+      const tokensOf = async (box: AgentProcess) =>
+        (await operate(box, "token", "list")).match(/^(kept|early|late)\b/gm)?.sort();
+      const revoke = async (box: AgentProcess, name: string) => {
+        const list = async () => JSON.parse(await operate(box, "backup", "list", "--json")).backups.length;
+        await operate(box, "backup", "create");
+        const before = await list();
+        await operate(box, "token", "revoke", name);
+        await until("a backup follows by itself", DEADLINE_MS, async () => (await list()) > before || null);
+      };
+      const lost = await openBox();
+      const create = async (name: string) =>
+        (await lost.administer(`/cluster/access?name=${name}&role=reader`)) as { token?: string };
+      const { token = "" } = await create("kept");
+      for (const name of ["early", "late"]) await create(name);
+      await fetch(`${lost.url}/objects/till/north/3`, { method: "PUT", body: "open" });
+      const fridge = await connectDevice(t, lost.mqtt);
+      for (const topic of ["fridge/1", "fridge/2"])
+        await fridge.publishAsync(topic, "old", { qos: 1, retain: true });
+      const [time = ""] = /^\S+Z/m.exec(await operate(lost, "backup", "create")) ?? [];
+
+      const file = join(desk, "whole.db");
+      await operate(lost, "backup", "create", file);
+      const asReader = await fetch(`${lost.url}/db/backup`, {
+        headers: { authorization: `Bearer ${token}` },
+      });
+      const readers = Buffer.from(await asReader.arrayBuffer());
+      t.ok((await readFile(file)).includes(hashAccessToken(token)), "an admin's file has the tokens");
+      t.ok(readers.includes("north"), "a reader's has the objects");
+      t.notOk(readers.includes(hashAccessToken(token)), "but no hash");
+
+      await revoke(lost, "early");
+      t.match(await operate(lost, "restore", file, "--all", "--no-backup"), /no access tokens/);
+      await lost.kill();
+
+      const rebuilt = await openBox();
+      const device = await connectDevice(t, rebuilt.mqtt);
+      await device.publishAsync("fridge/2", "new", { qos: 1, retain: true });
+      t.match(await operate(rebuilt, "restore", time, "--all"), /Restored 1 object, 1 retained message and/);
+      t.strictSame(await tokensOf(rebuilt), ["kept", "late"]);
+      const object = await fetch(`${rebuilt.url}/objects/till/north/3`, {
+        headers: { authorization: `Bearer ${token}` },
+      });
+      t.equal(await object.text(), "open");
+      await device.subscribeAsync("fridge/#");
+      await until("the retained messages", DEADLINE_MS, async () => device.inbox.length >= 2 || null);
+      t.strictSame(device.inbox.toSorted(), ["fridge/1=old", "fridge/2=new"]);
+
+      await revoke(rebuilt, "late");
+      await operate(rebuilt, "restore", time, "--all", "--no-backup");
+      t.strictSame(await tokensOf(rebuilt), ["kept"], "not after a second restore");
+      await rebuilt.kill();
+      const third = await openBox();
+      await operate(third, "restore", time, "--all", "--no-backup");
+      t.strictSame(await tokensOf(third), ["kept"], "nor after a second rebuild");
+    },
+  );
 
   await t.test("a site in a fleet needs no password, and uses its proxy", async (t) => {
     const [config, log] = [join(desk, "tinyproxy.conf"), join(desk, "tinyproxy.log")];

@@ -17,6 +17,13 @@ export const noDatabase: Pick<RouteContext, "database" | "scratch" | "stream"> =
     retained: none,
     own: none,
   },
-  database: { backUp: none, openSnapshot: none, vacuum: none, load: none },
+  database: {
+    backUp: none,
+    openSnapshot: none,
+    vacuum: none,
+    load: none,
+    restoreObjects: none,
+    replaced: { keep: none, find: none, release: none },
+  },
   scratch: { nextPath: none, take: none, write: none, read: none, remove: none },
 };

@@ -25,7 +25,14 @@ async function openSite(t: Test) {
   const node = (await ServiceTrio.start(t)).get(0);
   const { sql, store, datastore, directory } = node;
   const disk = { state: "ok", watermarkBytes: 0 } as const;
-  const database = clusterDatabase({ datastore, directory, clock: systemClock, disk, others: () => [] });
+  const database = clusterDatabase({
+    datastore,
+    directory,
+    ownKinds: [],
+    clock: systemClock,
+    disk,
+    others: () => [],
+  });
   const files = t.testdir();
   const execute = (texts: readonly string[], transaction: boolean) =>
     sql.execute(

@@ -1,11 +1,14 @@
+import { createReadStream } from "node:fs";
+import { stat } from "node:fs/promises";
 import type { ServerResponse } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGzip } from "node:zlib";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import type { BackupRequest } from "../../datastore/sql-service.ts";
+import type { ReplacedPaths } from "../../store/data/replaced.ts";
 import type { ApiRequest } from "../http/api-request.ts";
-import { type ApiResponse, JSON_HEADERS } from "../http/api-response.ts";
-import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-context.ts";
+import { type ApiResponse, JSON_HEADERS, json } from "../http/api-response.ts";
+import { admitToKeySpace, isAdmitted, parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 /** The maximum number of concurrent downloads. Each uses disk space until the client has read it or is disconnected for being slow. */
 const DOWNLOADS_MAX = 4;
@@ -34,22 +37,28 @@ export class BackupHandler {
    * `noleader` parameter backs up this node's local data, which works even without a quorum.
    *
    * A database backup includes the etcd keys if the caller may read them and did not pass `only=sql`. If etcd has keys that the backup
-   * omits, the response has a `trivet-left-out` header.
+   * omits, the response has a `trivet-left-out` header. It includes the access tokens only for an admin.
    *
    * `fmt=raw` streams `app.db` unchanged, so this node needs no free space. `trivet backup create` then builds the backup on the client's disk.
    * This format is restricted to administrators, because the file contains deleted rows and the stored responses of sessions.
    */
-  async download(request: ApiRequest): Promise<ApiResponse> {
+  async download(request: ApiRequest, replaced?: ReplacedPaths): Promise<ApiResponse> {
     const { incoming, outgoing, parameters } = request;
     parameters.refuse("tables", "a backup always includes all tables");
     // rqlite's `delete` format is the same as `binary` here: a single file without a WAL.
     const fmt = parameters.choice("fmt", ["binary", "delete", "sql", "raw"], "binary");
     const part = parameters.choice("only", ["sql", "etcd", "all"], "all");
     if (fmt === "raw" || part === "etcd") admitToKeySpace(this.#api, request);
-    const hasKeys = part !== "sql" && fmt !== "sql" && fmt !== "raw" && mayReadKeySpace(this.#api, request);
+    const hasKeys =
+      part !== "sql" &&
+      fmt !== "sql" &&
+      fmt !== "raw" &&
+      isAdmitted(() => admitToKeySpace(this.#api, request));
     const backup = {
       format: fmt === "sql" ? "sql" : "database",
       only: !hasKeys ? "sql" : part === "all" ? undefined : part,
+      objects: isAdmitted(() => request.admit("admin")) ? "with-tokens" : "without-tokens",
+      replaced,
       level: parameters.flag("noleader") ? "none" : "linearizable",
       timeoutMs: parseTimeoutMs(parameters, this.#api.limits, "queryTimeoutMs"),
     } as const;
@@ -81,6 +90,17 @@ export class BackupHandler {
     }
   }
 
+  /** `GET /db/replaced` is like `download`, but for the data as it was just before `POST /boot?keep`. `DELETE` discards that data. */
+  async serveReplaced(request: ApiRequest): Promise<ApiResponse> {
+    const { replaced } = this.#api.database;
+    const found = await replaced.find();
+    if (found === null)
+      throw new TrivetError("not-found", "This node keeps no data that a restore has replaced.");
+    if (request.incoming.method !== "DELETE") return this.download(request, found.paths);
+    await replaced.release(found.revision);
+    return json({});
+  }
+
   async #createFile(request: BackupRequest): Promise<Download> {
     const path = await this.#api.scratch.nextPath();
     await this.#api.database.backUp(path, request);
@@ -90,6 +110,8 @@ export class BackupHandler {
   }
 
   async #openRaw(request: BackupRequest): Promise<Download> {
+    const kept = request.replaced?.sql;
+    if (kept !== undefined) return { size: (await stat(kept)).size, content: createReadStream(kept) };
     const snapshot = await this.#api.database.openSnapshot(request);
     const size = snapshot.files.find(({ name }) => name === "app.db")?.bytes ?? 0;
     async function* pieces(): AsyncGenerator<Uint8Array> {
@@ -108,16 +130,6 @@ export class BackupHandler {
         this.#api.logger.log("error", "Failed to read a backup.", { reason: messageOf(error) });
       outgoing.destroy();
     }
-  }
-}
-
-function mayReadKeySpace(api: RouteContext, request: ApiRequest): boolean {
-  try {
-    admitToKeySpace(api, request);
-    return true;
-  } catch (error) {
-    if (error instanceof TrivetError) return false;
-    throw error;
   }
 }
 

@@ -1,6 +1,7 @@
 import type { IncomingMessage } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGunzip } from "node:zlib";
+import { errorTraits } from "../../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../datastore/split-script.ts";
 import type { Services } from "../../status/service.ts";
@@ -8,7 +9,7 @@ import type { CommandResult } from "../../store/data/types.ts";
 import { encodeResults } from "../../store/sql/encode-results.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
-import { admitToKeySpace, parseTimeoutMs, type RouteContext } from "./route-context.ts";
+import { admitToKeySpace, isAdmitted, parseTimeoutMs, type RouteContext } from "./route-context.ts";
 
 const DATABASE_HEAD = "SQLite format 3\0";
 const GZIP_HEAD = [0x1f, 0x8b];
@@ -33,8 +34,8 @@ export class LoadHandler {
   }
 
   /**
-   * Receives an upload and loads it. `only=sql` or `only=etcd` selects one part of a backup. If etcd keys were loaded or etcd already has
-   * data, the response to a database upload has an extra `loaded` field.
+   * Receives an upload and loads it. `only=sql` or `only=etcd` selects one part of a backup. If etcd keys or objects were loaded, or etcd
+   * already has data, the response to a database upload has an extra `loaded` field.
    */
   async load(request: ApiRequest, kind: LoadKind): Promise<ApiResponse> {
     const { incoming, parameters } = request;
@@ -62,9 +63,18 @@ export class LoadHandler {
       const only = part === "all" ? undefined : part;
       const admitKeys = (): void => admitToKeySpace(this.#api, request);
       const keptKeys = () => this.#services.keptKeys();
-      const loaded = await database.load(path, { isAdded: kind === "addition", only, admitKeys, keptKeys });
+      const isKept = kind === "database" && parameters.flag("keep");
+      const keptAfter = isKept ? await database.replaced.keep("file") : Infinity;
+      const objects = { keptAfter, mayAddTokens: isAdmitted(() => request.admit("admin")) };
+      const loaded = await database
+        .load(path, { isAdded: kind === "addition", only, admitKeys, keptKeys, objects })
+        .catch(async (error: unknown) => {
+          const isRefused = isTrivetError(error) && errorTraits(error.code).outcome !== "unknown";
+          if (isKept && isRefused) await database.replaced.release(keptAfter);
+          throw error;
+        });
       const rowsAffected = loaded.rows ?? 0;
-      if (loaded.keys === null && status().etcd.bytes === 0)
+      if (loaded.keys === null && loaded.rest === undefined && status().etcd.bytes === 0)
         return await encode([{ kind: "changed", lastInsertId: 0, rowsAffected }]);
       return json({ results: [{ rows_affected: rowsAffected }], loaded }, pretty ? 4 : 0);
     } finally {

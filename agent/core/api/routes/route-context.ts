@@ -72,3 +72,14 @@ export async function runRead<T>(api: RouteContext, read: () => Promise<T>): Pro
   api.unsent.assertCapacityForRead();
   return found;
 }
+
+/** True if `admit`, which checks a client's role, does not throw. */
+export function isAdmitted(admit: () => void): boolean {
+  try {
+    admit();
+    return true;
+  } catch (error) {
+    if (error instanceof TrivetError) return false;
+    throw error;
+  }
+}

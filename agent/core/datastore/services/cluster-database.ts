@@ -1,10 +1,12 @@
+import { existsSync } from "node:fs";
 import type { Clock } from "../../../platform/clock.ts";
 import { invariant } from "../../../platform/invariant.ts";
-import { TrivetError } from "../../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import { type DiskWatch, reserveBytes } from "../../replica/disk-state.ts";
 import type { KeyRange } from "../../store/data/kv-messages.ts";
 import { fileTimeoutMs, LOAD_CHUNK_BYTES_MAX } from "../../store/data/limits.ts";
+import { unpackedPath } from "../../store/data/saved-objects.ts";
 import type { CommandResult } from "../../store/data/types.ts";
 import {
   bytesToLoad,
@@ -18,10 +20,17 @@ import {
 } from "../../store/worker/prepare-load.ts";
 import type { Datastore, StoreFiles } from "../datastore.ts";
 import type { DatabaseService, Loaded, LoadRequest, QueryOptions } from "../sql-service.ts";
-import { openSession } from "./services.ts";
+import { ClusterReplacedData } from "./replaced-data.ts";
+import { createServices, openSession } from "./services.ts";
 
 export function clusterDatabase(parts: LoadParts): DatabaseService {
-  const { datastore, clock, disk } = parts;
+  const { datastore, clock, disk, directory, ownKinds } = parts;
+  const { objects, stream } = createServices(datastore, clock);
+  const restoreObjects: DatabaseService["restoreObjects"] = async (request) =>
+    (await import("./restore-objects.ts")).restoreObjects(
+      { objects, stream, ownKinds, wallMs: () => clock.wallMs() },
+      request,
+    );
   const withFiles = <T>(
     { level, timeoutMs }: QueryOptions,
     act: (store: StoreFiles) => Promise<T>,
@@ -31,18 +40,41 @@ export function clusterDatabase(parts: LoadParts): DatabaseService {
       datastore.read(request, { level, deadline: new Deadline(clock, timeoutMs) }).catch(reject);
     });
   return {
-    backUp(path, request) {
+    async backUp(path, request) {
+      const hasTokens = request.objects === "with-tokens";
+      if (hasTokens && request.level !== "none")
+        await (await import("./restore-objects.ts")).requireLineage({ objects });
+      const options = { ...request, objects: request.objects && { hasTokens, ownKinds } };
       // A backup must leave `watermarkBytes` free, or writes would be blocked. If space is already low, only the reserve must stay free.
       const leaveBytes = disk.state === "ok" ? disk.watermarkBytes : reserveBytes(disk.watermarkBytes);
-      return withFiles(request, (store) => store.backUp(path, { ...request, leaveBytes }));
+      return withFiles(request, (store) => store.backUp(path, { ...options, leaveBytes }));
     },
     openSnapshot: (options) => withFiles(options, (store) => store.openCurrentSnapshot()),
     async vacuum({ timeoutMs }) {
       if (await withFiles({ level: "none", timeoutMs }, (store) => store.vacuum())) return;
       throw new TrivetError("store-busy", "A snapshot or a backup is reading the database. Try again later.");
     },
-    load: (path, request) => loadDatabase(parts, path, request).finally(() => cleanUpLoad(path)),
+    async load(path, request) {
+      try {
+        const loaded = await loadDatabase(parts, path, request);
+        if (request.objects === undefined || !existsSync(unpackedPath(path))) return loaded;
+        const { keptAfter, mayAddTokens } = request.objects;
+        const rest = await restoreObjects({ path, tokensPath: mayAddTokens ? path : null, keptAfter }).catch(
+          partlyRestored,
+        );
+        return { ...loaded, rest };
+      } finally {
+        await cleanUpLoad(path);
+      }
+    },
+    restoreObjects,
+    replaced: new ClusterReplacedData(objects, directory),
   };
+}
+
+function partlyRestored(cause: unknown): never {
+  const message = `The backup was only partly restored. Restore it again. ${messageOf(cause)}`;
+  throw new TrivetError("outcome-unknown", message, { cause });
 }
 
 /** The timeout for each chunk. Long enough for an election, or for writes that are waiting for a slow disk. */
@@ -51,6 +83,10 @@ const CHUNK_MS = 60_000;
 interface LoadParts {
   readonly datastore: Datastore;
   readonly clock: Clock;
+  /** The directory of this node's databases. */
+  readonly directory: string;
+  /** The kinds of Trivet's own objects, which are in no backup. */
+  readonly ownKinds: readonly string[];
   readonly disk: Pick<DiskWatch, "state" | "watermarkBytes">;
   /** Returns the free space of the other nodes that have a replica. */
   readonly others: () => readonly FreeSpace[];
@@ -101,9 +137,6 @@ function readCounts(results: CommandResult, isEnd: boolean): readonly number[] {
     invariant(result.kind === "error", "a load has a result of another kind");
     if (!isEnd || results.every(({ kind }) => kind === "error")) throw loadRefused(result);
     // This should not happen, because both parts passed a dry run. But each file commits independently, so one can fail alone.
-    throw new TrivetError(
-      "outcome-unknown",
-      `The backup was only partly restored. Restore it again. ${result.message}`,
-    );
+    return partlyRestored(result.message);
   });
 }

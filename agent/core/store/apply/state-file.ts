@@ -3,6 +3,7 @@ import { invariant } from "../../../platform/invariant.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { DatabaseLoader, LOAD_SCHEMA } from "../backup/database-loader.ts";
 import type { KvView, SpaceView } from "../data/kv.ts";
+import type { ObjectKey } from "../data/objects.ts";
 import type { StreamReadRequest } from "../data/stream.ts";
 import {
   type BatchCommand,
@@ -34,8 +35,8 @@ export class StateFile extends ReplicatedDatabase {
   #configuration: StoredConfiguration | null;
   #terms: readonly LogPosition[];
 
-  /** `loadPath` is the temporary file in which a restored key space is assembled. */
-  constructor(file: DatabaseFile, loadPath: string) {
+  /** `loadPath` is the temporary file in which a restored key space is assembled. `onReplacing` is called just before it is installed. */
+  constructor(file: DatabaseFile, loadPath: string, onReplacing: () => void) {
     super(file);
     this.#format = Number(file.readMeta("format") ?? FIRST_FORMAT);
     if (this.#format > FORMAT)
@@ -49,9 +50,15 @@ export class StateFile extends ReplicatedDatabase {
     this.#configuration = bytes && { index: Number(file.readMeta("configuration_index")), bytes };
     this.#terms = typeof terms === "string" ? JSON.parse(terms) : [];
     this.#kv = new KeySpace(file);
-    this.loader = new DatabaseLoader(file, loadPath, (source, { timeMs, keptKeys = [] }) =>
-      this.#kv.restore(source, timeMs, keptKeys),
-    );
+    this.loader = new DatabaseLoader(file, loadPath, (source, { timeMs, keptKeys = [] }) => {
+      onReplacing();
+      return this.#kv.restore(source, timeMs, keptKeys);
+    });
+  }
+
+  /** Returns null if there is no such object. */
+  revisionOf(key: ObjectKey): number | null {
+    return this.#objects.get(key)?.revision ?? null;
   }
 
   /** The cluster's format number. See `FORMAT`. */

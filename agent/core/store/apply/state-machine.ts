@@ -2,10 +2,12 @@ import { hash } from "node:crypto";
 import { join } from "node:path";
 import { invariant } from "../../../platform/invariant.ts";
 import { LOAD_NAME } from "../backup/database-loader.ts";
+import { ReplacedFiles } from "../backup/replaced-files.ts";
 import { copyReservedTables, RESTORED_NAME, removeRestored, swapRestored } from "../backup/restored-file.ts";
 import { COMMAND, endOfLoad } from "../command.ts";
 import { KvError, type KvView } from "../data/kv.ts";
 import { COMMIT_BYTES_MAX, COMMIT_ENTRIES_MAX, COMMIT_WRITTEN_BYTES_MAX } from "../data/limits.ts";
+import { REPLACED_KEY } from "../data/replaced.ts";
 import type { PinnedState } from "../data/snapshot.ts";
 import { StatementError } from "../data/statement-error.ts";
 import { TIME_ZONE, TIME_ZONE_KEY, UTC } from "../data/time-zone.ts";
@@ -50,6 +52,7 @@ export class StateMachine {
   /** True while `app` is still the file `restored.db`. The next commit renames that file to `app.db`. */
   #isRestoring = false;
   readonly #state: StateFile;
+  readonly #replaced: ReplacedFiles;
   readonly #knownResults: readonly KnownResult[];
   #baseline: Baseline;
   #applied: LogPosition;
@@ -78,7 +81,13 @@ export class StateMachine {
     removeRestored(directory);
     this.#openApp = (name) => new AppFile(open(name, APP_CACHE_KIB, APP_SCHEMA), directory);
     this.app = this.#openApp("app.db");
-    this.#state = new StateFile(open("state.db", STATE_CACHE_KIB, STATE_SCHEMA), join(directory, LOAD_NAME));
+    this.#replaced = new ReplacedFiles(wasm, directory, () => this.#state.revisionOf(REPLACED_KEY));
+    this.#state = new StateFile(
+      open("state.db", STATE_CACHE_KIB, STATE_SCHEMA),
+      join(directory, LOAD_NAME),
+      () => this.#replaced.keepKeys(this.#state.file.connection),
+    );
+    this.#tidyReplaced(this.#state.file.committed.index);
     if (options.pinnedAt !== null) this.setPin(options.pinnedAt);
     this.app.file.maybeShrinkLog();
     const [state, app] = this.files;
@@ -280,10 +289,20 @@ export class StateMachine {
         this.#state.upgrade(index, command.format);
         this.app.upgrade(index, command);
         return NO_OUTCOME;
-      case "objects":
+      case "objects": {
         if (!this.app.has(index)) this.#copyTimeZone(command);
-        return this.#state.write(index, command);
+        const outcome = this.#state.write(index, command);
+        if (command.writes.some((write) => "key" in write && write.key.name === REPLACED_KEY.name))
+          this.#tidyReplaced(index);
+        return outcome;
+      }
     }
+  }
+
+  /** `index` is the position of `state.db`. After a crash, `app.db` may have been replaced at a later one. */
+  #tidyReplaced(index: number): void {
+    this.#replaced.removeReleased((revision) => revision > index && this.app.has(revision));
+    this.#replaced.finishTables();
   }
 
   /**
@@ -315,6 +334,7 @@ export class StateMachine {
     this.setPin(null);
     old.checkpoint();
     old.close();
+    this.#replaced.keepTables(this.#state.file.connection);
     this.app = this.#openApp(RESTORED_NAME);
     this.#isRestoring = true;
     // Scrub the whole file to compute its page checksums.
@@ -328,6 +348,7 @@ export class StateMachine {
     this.app.file.checkpoint();
     this.app.file.close();
     swapRestored(this.#directory);
+    this.#replaced.finishTables();
     this.app = this.#openApp("app.db");
     this.#isRestoring = false;
   }

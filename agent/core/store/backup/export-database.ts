@@ -1,5 +1,6 @@
 import { isUtf8 } from "node:buffer";
 import { renameSync, writeFileSync } from "node:fs";
+import type { ObjectSources } from "../data/saved-objects.ts";
 import { SqliteError, toErrorResult } from "../data/statement-error.ts";
 import type { SqlValue } from "../data/types.ts";
 import { requireIntact } from "../engine/database-check.ts";
@@ -10,6 +11,7 @@ import { saveKeySpace } from "../keyvalue/saved-key-space.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import type { BackupFormat } from "../store.ts";
 import { ORIGIN_TABLE, readOrigin, writeOrigin } from "../stream/timelines.ts";
+import { addObjects } from "./saved-objects.ts";
 
 /** A job that creates a backup in a separate thread. The source files must not change while it runs. */
 export interface ExportOptions {
@@ -18,6 +20,8 @@ export interface ExportOptions {
   readonly sqlPath: string | null;
   /** The path of a `state.db` or of a backup of its key space, or null to omit the key space. */
   readonly keysPath: string | null;
+  /** Null to omit the objects, the retained messages and the tokens. */
+  readonly objects: ObjectSources | null;
   readonly path: string;
   /** A temporary file, which may remain if the job fails. */
   readonly tempPath: string;
@@ -29,7 +33,7 @@ export type ExportResult = string | null;
 
 /** Writes one file that any SQLite can open, without deleted rows or Trivet's own tables. The file is verified but not synced. */
 export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): ExportResult {
-  const { sqlPath, keysPath, path, tempPath, format } = options;
+  const { sqlPath, keysPath, objects, path, tempPath, format } = options;
   try {
     if (sqlPath === null) createEmpty(path);
     else withReadOnly(wasm, sqlPath, (source) => copyUserData(source, path));
@@ -41,6 +45,7 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
     withUnjournaled(wasm, path, (backup) => {
       if (keysPath !== null)
         withReadOnly(wasm, keysPath, (keys) => saveKeySpace(backup, keys, sqlPath !== null));
+      if (objects !== null) addObjects(backup, objects, sqlPath === null);
       requireIntact(backup);
       if (format === "sql") dumpDatabase(backup, tempPath);
     });

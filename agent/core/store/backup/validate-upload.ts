@@ -1,6 +1,7 @@
 import { readSync, renameSync } from "node:fs";
 import { PAGE_BYTES, QUERY_MEMORY_MAX, VALUE_BYTES_MAX } from "../data/limits.ts";
 import { COPIES, COPY_PREFIX } from "../data/published.ts";
+import { unpackedPath } from "../data/saved-objects.ts";
 import {
   errorResult,
   SQLITE_NOMEM,
@@ -19,6 +20,7 @@ import { ORIGIN_TABLE } from "../stream/timelines.ts";
 import { createTables, listStoredTables } from "./add-database.ts";
 import { requireDatabase } from "./database-loader.ts";
 import { copyUserData } from "./export-database.ts";
+import { IS_OBJECTS_TABLE, unpackObjects } from "./saved-objects.ts";
 
 /** A job that checks whether a database can be loaded, and prepares it for sending. */
 export interface ValidateOptions {
@@ -29,7 +31,7 @@ export interface ValidateOptions {
   readonly tempPath: string;
   /** The file that receives the key space, as a separate database. */
   readonly keysPath: string;
-  /** The part to load. If undefined, all parts that the database has are loaded. */
+  /** The part to load. If undefined, all parts that the database has are loaded, and its objects are unpacked to `unpackedPath`. */
   readonly only: BackupPart | undefined;
 }
 
@@ -39,7 +41,7 @@ export type ValidateResult =
   | { readonly kind: "error"; readonly code: string; readonly message: string };
 
 /** Selects the schema, omitting SQLite's and Trivet's own tables so that a quarantined `app.db` can be restored as it is. */
-const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (type = 'table' AND (${IS_SAVED_TABLE}
+const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (type = 'table' AND (${IS_SAVED_TABLE} OR ${IS_OBJECTS_TABLE}
   OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name GLOB '${COPY_PREFIX}*' OR name IN ('${COPIES}', '_trivet_meta', '_trivet_sessions', '_trivet_load', '_trivet_stream', '_trivet_readers', '_trivet_retained', '_trivet_wills', '_trivet_outbox', '_trivet_usage', '_trivet_scans', '${ORIGIN_TABLE}')))`;
 
 /** Validates an uploaded database and rewrites it in the layout of `app.db`. A defect that is missed here reaches every node. */
@@ -54,6 +56,7 @@ export function validateUpload(
       requireDatabase(source);
       const parts = listParts(source).filter((part) => part === (only ?? part));
       if (parts.includes("etcd")) withUnjournaled(wasm, keysPath, (keys) => extractKeySpace(keys, source));
+      if (only === undefined) unpackObjects(source, unpackedPath(path));
       if (!parts.includes("sql")) return { schema: [], parts };
       // Try the schema on an empty database first. VACUUM would also fail on a bad statement, but would not say which one.
       withUnjournaled(wasm, ":memory:", (empty) => createTables(empty, source));

@@ -10,6 +10,7 @@ import { parseErrorCode } from "../../../platform/errors.ts";
 import { diskSpaceAt } from "../../../platform/files/disk-space.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import { LOAD_CHUNK_BYTES_MAX } from "../data/limits.ts";
+import { unpackedPath } from "../data/saved-objects.ts";
 import type { LoadCommand } from "../data/types.ts";
 import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
@@ -163,9 +164,9 @@ export async function* readParts(
   yield { chunk: null, ...(hasKeys && { keysChunk: null }) };
 }
 
-/** Removes the extra file that `prepareLoad` created next to `path`. */
-export function cleanUpLoad(path: string): Promise<void> {
-  return rm(keysFilePath(path), { force: true });
+/** Removes the extra files that `prepareLoad` created next to `path`. */
+export async function cleanUpLoad(path: string): Promise<void> {
+  for (const extra of [keysFilePath(path), unpackedPath(path)]) await rm(extra, { force: true });
 }
 
 function keysFilePath(path: string): string {

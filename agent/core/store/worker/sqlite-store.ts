@@ -1,4 +1,4 @@
-import { access } from "node:fs/promises";
+import { access, stat } from "node:fs/promises";
 import { join } from "node:path";
 import type { Context } from "../../../platform/async/context.ts";
 import { Scope } from "../../../platform/async/scope.ts";
@@ -280,21 +280,35 @@ class SqliteStore extends StoreView implements Store {
     );
   }
 
-  async backUp(path: string, { format, only, leaveBytes }: BackupOptions): Promise<void> {
+  async backUp(
+    path: string,
+    { format, only, objects, replaced = {}, leaveBytes }: BackupOptions,
+  ): Promise<void> {
+    const sqlBytes = replaced.sql === undefined ? this.dataBytes : (await stat(replaced.sql)).size;
+    const keysBytes = replaced.etcd === undefined ? this.kv.bytes : (await stat(replaced.etcd)).size;
     const snapshot = await this.openCurrentSnapshot();
-    const keysBytes = this.kv.bytes;
-    const hasSql = only !== "etcd";
+    const hasSql = only === undefined || only === "sql";
     const hasKeys = format === "database" && (only === "etcd" || (only === undefined && keysBytes > 0));
     // An SQL export, or merging a full-text index, needs a temporary copy of the database.
     const isCopiedTwice = format === "sql" || this.schema.hasVirtualTable;
     // The open snapshot keeps both databases from changing, so the backup thread can read the live files.
+    const appPath = join(this.#options.directory, "app.db");
+    const statePath = join(this.#options.directory, "state.db");
+    const sources = objects && {
+      objectsPath: replaced.objects ?? statePath,
+      messagesPath: appPath,
+      // The tokens are always the present ones, so that no later backup undoes a revocation.
+      tokensPath: objects.hasTokens ? statePath : null,
+      ownKinds: objects.ownKinds,
+    };
     const options = {
       path,
       format,
       leaveBytes,
-      sqlPath: hasSql ? join(this.#options.directory, "app.db") : null,
-      keysPath: hasKeys ? join(this.#options.directory, "state.db") : null,
-      bytes: (hasSql ? (isCopiedTwice ? 2 : 1) * this.dataBytes : 0) + (hasKeys ? keysBytes : 0),
+      sqlPath: hasSql ? (replaced.sql ?? appPath) : null,
+      keysPath: hasKeys ? (replaced.etcd ?? statePath) : null,
+      objects: format === "database" ? (sources ?? null) : null,
+      bytes: (hasSql ? (isCopiedTwice ? 2 : 1) * sqlBytes : 0) + (hasKeys ? keysBytes : 0),
     };
     await writeBackup(options, async (job) => {
       const problem = await runFileThread(this.#options.workerUrl, this.#options.clock, job);

@@ -108,6 +108,7 @@ export async function runFileThread<Job extends FileJob>(
 }
 
 function inputPaths(job: FileJob): readonly string[] {
-  if (job.kind === "export") return [job.sqlPath, job.keysPath].filter((path) => path !== null);
+  if (job.kind === "export")
+    return [job.sqlPath, job.keysPath ?? job.objects?.objectsPath ?? null].filter((path) => path !== null);
   return job.kind === "validate" ? [job.path] : job.paths;
 }

@@ -1,9 +1,10 @@
-import { mkdir, rm, stat, writeFile } from "node:fs/promises";
+import { link, mkdir, readdir, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import type { Settings } from "../../../core/config/settings.ts";
 import type { DatabaseService } from "../../../core/datastore/sql-service.ts";
 import { describeShortfall } from "../../../core/replica/disk-state.ts";
 import type { AgentStatus } from "../../../core/status/agent-status.ts";
+import type { ReplacedPaths } from "../../../core/store/data/replaced.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { diskSpaceAt } from "../../../platform/files/disk-space.ts";
 import type { Scratch } from "../../../platform/files/scratch-directory.ts";
@@ -27,10 +28,11 @@ export interface DatabaseBackupOptions extends Pick<Context, "clock"> {
   readonly kubernetes: () => BackedUpKubernetes | null;
 }
 
-/** Copies this box's replica, and uploads the copy. See `BackupSource.backUp`. */
+/** Copies this box's replica, and uploads the copy. See `BackupSource.backUp`. The files in `replaced` take the place of the live ones. */
 export async function backUpDatabase(
   options: DatabaseBackupOptions,
   { access, cluster, signal }: BackupDestination,
+  replaced: ReplacedPaths = {},
 ): Promise<{ readonly takenMs: number }> {
   const { database, scratch, status, kubernetes, resticPath, clock } = options;
   const cwd = await scratch.nextPath();
@@ -38,14 +40,16 @@ export async function backUpDatabase(
   try {
     await mkdir(join(cwd, DATABASE), { recursive: true });
     const takenMs = clock.wallMs();
-    let bytes = await copyTables(options, pathOf(FILES.sql), signal);
-    const hasEtcd = status().etcd.bytes > 0;
-    if (hasEtcd) {
-      await database.backUp(pathOf(FILES.etcd), { format: "database", only: "etcd", ...CURRENT });
-      bytes += (await stat(pathOf(FILES.etcd))).size;
-    }
+    const exportPart = (only: "etcd" | "objects", objects?: "with-tokens") =>
+      database.backUp(pathOf(FILES[only]), { format: "database", only, objects, replaced, ...CURRENT });
+    if (replaced.sql === undefined) await copyTables(options, pathOf(FILES.sql), signal);
+    else await link(replaced.sql, pathOf(FILES.sql));
+    const hasEtcd = replaced.etcd !== undefined || status().etcd.bytes > 0;
+    if (hasEtcd) await exportPart("etcd");
+    await exportPart("objects", "with-tokens");
+    const bytes = await sizeOfFiles(join(cwd, DATABASE));
     // The keys for Secrets are saved last, so that they include every key that the objects need.
-    const manifest = { hasEtcd, kubernetes: (await kubernetes()?.save()) ?? null };
+    const manifest = { hasEtcd, hasObjects: true, kubernetes: (await kubernetes()?.save()) ?? null };
     await writeFile(pathOf(FILES.manifest), MANIFEST.encode(manifest));
     const args = backupArguments({ cluster, takenMs, parts: [{ name: DATABASE, bytes, claim: null }] });
     await runRestic(access, args, { directory: resticPath, cwd, signal });
@@ -53,6 +57,12 @@ export async function backUpDatabase(
   } finally {
     await rm(cwd, { recursive: true, force: true });
   }
+}
+
+async function sizeOfFiles(directory: string): Promise<number> {
+  let bytes = 0;
+  for (const name of await readdir(directory)) bytes += (await stat(join(directory, name))).size;
+  return bytes;
 }
 
 /** Resolves with the size of the copy. restic cannot read the replica itself, because checkpoints would have to wait for the whole upload. */

@@ -2,7 +2,7 @@ import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
 import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
 import type { ObjectKey, ObjectWrite, StoredObject } from "../../../core/store/data/objects.ts";
 import type { Context } from "../../../platform/async/context.ts";
-import { json, nullable, object, text, uint } from "../../../platform/encoding/codec.ts";
+import { json, list, nullable, object, optional, text, uint } from "../../../platform/encoding/codec.ts";
 
 export const TIMEOUT = { timeoutMs: 10_000 } as const;
 const KIND = "backup";
@@ -24,6 +24,8 @@ export interface PartRecord {
   readonly failure: string | null;
   /** The value of `Ledger.request` when the last attempt began. */
   readonly request: number;
+  /** The revisions of the access tokens in the last backup. */
+  readonly tokens?: readonly number[] | undefined;
 }
 
 const RECORD = json(
@@ -34,6 +36,7 @@ const RECORD = json(
     sinceMs: uint,
     failure: nullable(text),
     request: uint,
+    tokens: optional(list(uint)),
   }),
 );
 

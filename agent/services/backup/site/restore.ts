@@ -1,13 +1,16 @@
 import { readFile, rm } from "node:fs/promises";
 import type { DatabaseService, Loaded, LoadRequest } from "../../../core/datastore/sql-service.ts";
+import { cleanUpLoad, prepareLoad } from "../../../core/store/worker/prepare-load.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
+import { errorTraits } from "../../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import { type BackedUpVolumes, type Backup, type BackupStore, DATABASE } from "../backup.ts";
+import type { BackedUpVolumes, Backup, BackupStore } from "../backup.ts";
 import { bytesMaxOf, dumpArguments, FILES, parseManifest } from "../database-files.ts";
 import { runRestic } from "../restic.ts";
 import { backupsUntil, databaseBackupIn, type Restored, type RestoreRequest } from "../restore-request.ts";
 import { type DatabaseBackupOptions, writeScratch } from "./database-backup.ts";
+import { findTokenSource } from "./token-source.ts";
 import type { Turn } from "./turn.ts";
 
 const POLL_MS = 1_000;
@@ -15,20 +18,20 @@ const POLL_MS = 1_000;
 const KUBERNETES_MS = 300_000;
 /** A download fails if nothing arrives for this long, plus the time that the rate limit needs for two of restic's largest chunks. */
 const STALL = { ms: 300_000, bytes: 16 * 1024 * 1024 };
-/** A backup of the present data that takes longer than this is repeated once, which sends only what was written meanwhile. */
-const BRIEF_MS = 10_000;
 
 export interface RestoreOptions
   extends Context,
     Pick<DatabaseBackupOptions, "settings" | "scratch" | "kubernetes">,
     Pick<LoadRequest, "keptKeys"> {
-  readonly database: Pick<DatabaseService, "load">;
+  readonly database: Pick<DatabaseService, "load" | "restoreObjects" | "replaced">;
   readonly store: Pick<BackupStore, "list" | "accessTo">;
   readonly turn: Turn;
   /** Returns null until Kubernetes runs on this box. */
   readonly volumes: () => BackedUpVolumes | null;
   /** Backs up the present database. The turn is held meanwhile. */
   readonly backUpDatabase: (signal: AbortSignal) => Promise<void>;
+  /** Backs up the data that a restore has replaced. Resolves with false if this box has none. The turn is held meanwhile. */
+  readonly saveReplaced: (signal: AbortSignal) => Promise<boolean>;
   /** Tells the person what the restore is doing. */
   readonly report: (step: string) => void;
 }
@@ -41,7 +44,8 @@ export class Restore {
   readonly #options: RestoreOptions;
   readonly #request: RestoreRequest;
   readonly #scratchPaths: string[] = [];
-  #hasKeptPresent = false;
+  /** The result of `ReplacedData.keep`, or null if the replaced data is not kept. */
+  #kept: number | null = null;
 
   constructor(options: RestoreOptions, request: RestoreRequest) {
     this.#options = options;
@@ -53,13 +57,14 @@ export class Restore {
     const { store, turn, report } = this.#options;
     const { parts, untilMs } = this.#request;
     report("listing the backups");
-    const backups = backupsUntil(await store.list(), untilMs);
+    const all = await store.list();
+    const backups = backupsUntil(all, untilMs);
     const backup =
       parts.includes("sql") || parts.includes("etcd") ? databaseBackupIn(backups, untilMs) : null;
     return turn.run("restore", async (signal) => {
-      const loaded = backup ? await this.#restoreDatabase(backup, signal) : { rows: null, keys: null };
-      const previous = this.#hasKeptPresent ? await this.#findPrevious() : null;
+      const loaded = backup ? await this.#restoreDatabase(backup, all, signal) : { rows: null, keys: null };
       const volumes = parts.includes("volumes") ? await this.#restoreVolumes(backups, signal) : [];
+      const previous = this.#kept === null ? null : await this.#savePrevious(signal);
       return { backup, previous, ...loaded, volumes };
     });
   }
@@ -78,50 +83,99 @@ export class Restore {
     );
   }
 
-  async #restoreDatabase(backup: Backup, signal: AbortSignal): Promise<Loaded> {
+  async #restoreDatabase(backup: Backup, all: readonly Backup[], signal: AbortSignal): Promise<Loaded> {
     const { database, kubernetes, keptKeys, report } = this.#options;
     const { parts, keepsPresent } = this.#request;
     const load = (path: string, only: "sql" | "etcd") =>
       database.load(path, { isAdded: false, only, admitKeys: () => undefined, keptKeys });
+    const unpacked = new Map<Backup, Promise<string | null>>();
+    const unpack = (each: Backup) =>
+      unpacked.getOrInsertComputed(each, () => this.#unpackObjects(each, signal));
     try {
       report("downloading the database");
       const download = (file: string) => this.#download(backup, file, signal);
       const manifest = parseManifest(await readFile(await download(FILES.manifest)));
       const etcd = parts.includes("etcd") && manifest.hasEtcd ? await download(FILES.etcd) : null;
       const sql = parts.includes("sql") ? await download(FILES.sql) : null;
+      const objects = parts.includes("objects") ? await unpack(backup) : null;
+      const tokensPath = objects === null ? null : await findTokenSource(backup, all, unpack);
       if (etcd !== null && manifest.kubernetes !== null) await this.#prepare(manifest.kubernetes, signal);
-      if (keepsPresent && (sql ?? etcd) !== null) await this.#keepPresent(signal);
+      const isKept = keepsPresent && (sql ?? etcd) !== null;
+      const keptAfter = isKept ? await this.#keepPresent(signal) : Infinity;
       report("loading the database");
       signal.throwIfAborted();
       const rows = sql === null ? null : (await load(sql, "sql")).rows;
       const keys = etcd === null ? null : (await load(etcd, "etcd")).keys;
+      const rest =
+        objects === null ? null : await database.restoreObjects({ path: objects, tokensPath, keptAfter });
       const box = kubernetes();
       if (keys !== null && box !== null) await this.#whenKubernetesWorks(() => box.settle(), signal);
-      return { rows, keys };
+      return { rows, keys, ...(rest && { rest }) };
+    } catch (error) {
+      // If nothing was replaced, nothing is to be kept. Otherwise a box uploads it once the turn is free.
+      const isRefused = isTrivetError(error) && errorTraits(error.code).outcome === "refused";
+      if (this.#kept !== null && isRefused && (await database.replaced.find()) === null)
+        await database.replaced.release(this.#kept);
+      throw error;
     } finally {
-      for (const path of this.#scratchPaths) await rm(path, { recursive: true, force: true });
+      for (const path of this.#scratchPaths) {
+        await rm(path, { recursive: true, force: true });
+        await cleanUpLoad(path);
+      }
     }
   }
 
-  /** The site goes on taking writes, and those between this backup and the load cannot be brought back. So it comes last. */
-  async #keepPresent(signal: AbortSignal): Promise<void> {
-    const { backUpDatabase, report, clock } = this.#options;
-    const startMs = clock.nowMs();
+  /** Resolves with null if the backup is from a release that saved no objects. */
+  async #unpackObjects(backup: Backup, signal: AbortSignal): Promise<string | null> {
+    const manifest = parseManifest(await readFile(await this.#download(backup, FILES.manifest, signal)));
+    if (!manifest.hasObjects) return null;
+    const path = await this.#download(backup, FILES.objects, signal);
+    await prepareLoad(path, this.#options.clock, { leaveBytes: 0 });
+    return path;
+  }
+
+  /**
+   * The backup that undoes the restore is made after the load, from the files that the load has replaced. This one shows beforehand that
+   * backups work, and sends most of the data. Resolves with the revision from which the replicas keep what is replaced.
+   */
+  async #keepPresent(signal: AbortSignal): Promise<number> {
+    const { database, backUpDatabase, saveReplaced, report } = this.#options;
     report("backing up the present data");
     try {
+      await saveReplaced(signal);
       await backUpDatabase(signal);
-      if (clock.nowMs() - startMs > BRIEF_MS) await backUpDatabase(signal);
     } catch (cause) {
       const message = `${messageOf(cause)}\nNothing was changed. To restore without a backup of the present data, add --no-backup.`;
       throw new TrivetError("backup-failed", message, { cause });
     }
-    this.#hasKeptPresent = true;
+    this.#kept = await database.replaced.keep("repository");
+    return this.#kept;
   }
 
-  /** Call this while holding the turn, so that the last backup is still that of `#keepPresent`. A failure must not end the restore. */
-  async #findPrevious(): Promise<Backup | null> {
-    const backups = await this.#options.store.list().catch(() => []);
-    return backups.find(({ parts }) => parts.some(({ name }) => name === DATABASE)) ?? null;
+  /** Resolves with the backup that undoes the restore. Call this while holding the turn, so that no other can follow it. */
+  async #savePrevious(signal: AbortSignal): Promise<Backup> {
+    const { saveReplaced, store, report } = this.#options;
+    const failed = (what: string, cause?: unknown) =>
+      new TrivetError("backup-failed", `The restore is done, but ${what}`, { cause });
+    report("backing up the replaced data");
+    const isSaved = await saveReplaced(signal).catch((cause: unknown) => {
+      throw failed(
+        `the data that it has replaced is not uploaded yet. The site keeps it, and tries again. ${messageOf(cause)}`,
+        cause,
+      );
+    });
+    if (!isSaved)
+      throw failed(
+        "this box has no copy of the data that it has replaced. If another has one, it uploads that. See: trivet backup list",
+      );
+    try {
+      return databaseBackupIn(await store.list(), this.#options.clock.wallMs());
+    } catch (cause) {
+      throw failed(
+        `the backup that undoes it cannot be named. It is the one before the restored data in trivet backup list. ${messageOf(cause)}`,
+        cause,
+      );
+    }
   }
 
   /** Resolves with the path of the copy. */

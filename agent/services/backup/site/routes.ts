@@ -40,7 +40,7 @@ export function jobRoute(clock: Clock, path: string, roles: Record<string, Role>
 const PARTS = new Map<string, RestoreRequest["parts"]>([
   ["sql", ["sql"]],
   ["etcd", ["etcd"]],
-  ["all", ["sql", "etcd", "volumes"]],
+  ["all", ["sql", "etcd", "objects", "volumes"]],
 ]);
 
 /** Reads `time`, `only` or `app`, and `backup`. Throws `bad-parameter`, or `not-found` for an unknown app. */

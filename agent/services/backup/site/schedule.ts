@@ -120,8 +120,8 @@ export class Schedule {
       await open.create({ directory, signal: AbortSignal.any([signal, deadline]) }).catch((error) => {
         throw deadline.aborted ? new TrivetError("backup-failed", "The server does not respond.") : error;
       });
-      const { takenMs } = await source.backUp({ access: open.access, cluster, signal });
-      outcome = { takenMs: Math.floor(takenMs), failure: null };
+      const { takenMs, tokens } = await source.backUp({ access: open.access, cluster, signal });
+      outcome = { takenMs: Math.floor(takenMs), tokens, failure: null };
       this.#retries.delete(of);
       logger.log("info", "Backup completed.", { of, tookMs: Math.round(clock.nowMs() - startMs) });
     } catch (error) {
@@ -171,6 +171,7 @@ export class Schedule {
     const failed = this.#retries.get(source.label);
     if (failed && clock.nowMs() < failed.atMs && failed.access === JSON.stringify(repository()?.access))
       return false;
+    if (source.isOutdated?.(this.recordsOf(source)[0]?.tokens ?? [])) return true;
     const takenMs = this.takenMsOf(source);
     // A wrong clock may have dated the last backup far in the future.
     return takenMs === null || Math.abs(clock.wallMs() - takenMs) >= this.#intervalMsOf(source);

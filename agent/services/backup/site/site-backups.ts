@@ -3,12 +3,14 @@ import type { Settings } from "../../../core/config/settings.ts";
 import type { DatabaseService, LoadRequest } from "../../../core/datastore/sql-service.ts";
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import type { Service, ServiceRoute } from "../../../core/status/service.ts";
+import { REPLACED_KEY, type ReplacedPaths } from "../../../core/store/data/replaced.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import type { Task } from "../../../platform/async/scope.ts";
 import { Semaphore } from "../../../platform/async/semaphore.ts";
+import { pause } from "../../../platform/clock.ts";
 import { Budget } from "../../../platform/limits/budget.ts";
 import type { MetricsText } from "../../../platform/text/metrics-text.ts";
-import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import {
   type BackedUpVolumes,
   type Backup,
@@ -20,6 +22,7 @@ import {
 import { type Repository, type RepositoryPlace, repositoriesOf } from "../repository.ts";
 import type { RepositoryAccess } from "../restic.ts";
 import type { Restored, RestoreRequest } from "../restore-request.ts";
+import { TokenWatch } from "../token-watch.ts";
 import { backUpDatabase, type DatabaseBackupOptions } from "./database-backup.ts";
 import { Ledger, type LedgerOptions } from "./ledger.ts";
 import { Restore } from "./restore.ts";
@@ -34,6 +37,7 @@ const LIST_MS = 300_000;
 const WAIT_MS = 12 * 3_600_000;
 /** A box may need this long after its start to find out that it is in a fleet. */
 const ENROL_MS = 60_000;
+const LEFTOVER_MS = 60_000;
 const JOBS_MAX = 8;
 const DATABASE_PARTS = { parts: [DATABASE] };
 
@@ -68,6 +72,11 @@ export class SiteBackups implements Service, BackupStore {
   readonly #turn: Turn;
   readonly #schedule: Schedule;
   readonly #rounds: Task;
+  readonly #tokens: TokenWatch;
+  /** Why this box has failed to upload the data that a restore has replaced. */
+  #unsaved: string | null = null;
+  /** When this box next looks for such data. */
+  #leftoverDueMs = 0;
   /** Lists need no turn, so they have a directory of their own, which only one restic may use at a time. */
   readonly #listing = new Semaphore(1);
 
@@ -81,6 +90,7 @@ export class SiteBackups implements Service, BackupStore {
       this.#rounds.wake();
     });
     this.#ledger = ledger;
+    this.#tokens = new TokenWatch(options, () => this.#rounds.wake());
     this.#turn = new Turn(options, ledger);
     this.#schedule = new Schedule({
       ...options,
@@ -125,6 +135,10 @@ export class SiteBackups implements Service, BackupStore {
       return [
         createProblem("a-restore-is-running", "backups", "A restore is about to replace the site's data."),
       ];
+    if (this.#unsaved !== null && this.#isUploadWanted) {
+      const text = `The data that a restore has replaced is only on the boxes. ${this.#unsaved}`;
+      return [createProblem("a-backup-is-overdue", "backups", text)];
+    }
     if (this.hasRepository || settings.backupTo === null) return this.#schedule.problems;
     const text = "There are no backups, because `backup-to` needs `backup-password` outside a fleet.";
     return status().node.uptimeMs < ENROL_MS ? [] : [createProblem("a-backup-is-overdue", "backups", text)];
@@ -174,10 +188,10 @@ export class SiteBackups implements Service, BackupStore {
   }
 
   get #sources(): readonly BackupSource[] {
-    return [this.#database, ...(this.#options.volumes()?.sources ?? [])];
+    return [this.#database(), ...(this.#options.volumes()?.sources ?? [])];
   }
 
-  get #database(): BackupSource {
+  #database(replaced?: ReplacedPaths): BackupSource {
     const chooseBox = () => this.#databaseBox;
     return {
       ...DATABASE_PARTS,
@@ -187,7 +201,8 @@ export class SiteBackups implements Service, BackupStore {
         return chooseBox();
       },
       intervalMs: null,
-      backUp: (target) => backUpDatabase(this.#options, target),
+      backUp: (target) => this.#tokens.during(() => backUpDatabase(this.#options, target, replaced)),
+      isOutdated: (tokens) => this.#tokens.isAnyRevoked(tokens),
     };
   }
 
@@ -211,11 +226,46 @@ export class SiteBackups implements Service, BackupStore {
   async #round(): Promise<void> {
     try {
       await this.#turn.releaseUnused();
+      await this.#maybeSaveLeftover();
       await this.#schedule.backUpDue();
     } catch (reason) {
       const level = isTrivetError(reason) ? "debug" : "error";
       this.#options.logger.log(level, "Cannot make the due backups yet.", { reason });
     }
+  }
+
+  get #isUploadWanted(): boolean {
+    return Buffer.from(this.#ledger.find(REPLACED_KEY.name)?.body ?? []).toString() === "repository";
+  }
+
+  /** Finishes the work of a restore whose box has died, or whose upload has failed. Every replica has the replaced data. */
+  async #maybeSaveLeftover(): Promise<void> {
+    const { database, clock } = this.#options;
+    if (!this.#isUploadWanted) this.#unsaved = null;
+    if (!this.#isUploadWanted || this.isRestoring || clock.nowMs() < this.#leftoverDueMs) return;
+    const found = await database.replaced.find();
+    this.#leftoverDueMs = clock.nowMs() + LEFTOVER_MS;
+    if (found === null) return;
+    await this.#turn
+      .run("backup", (signal) => this.#saveReplaced(signal))
+      .catch((error: unknown) => {
+        this.#unsaved = messageOf(error);
+        this.#leftoverDueMs = clock.nowMs() + LEFTOVER_MS;
+      });
+  }
+
+  /** Uploads the data that a restore has replaced. The caller must hold the turn. Resolves with false if this box has no such data. */
+  async #saveReplaced(signal: AbortSignal): Promise<boolean> {
+    const { database, clock } = this.#options;
+    const found = await database.replaced.find();
+    if (found === null) return false;
+    await this.#schedule.backUp(this.#database(found.paths), signal);
+    // That backup must not stay the last for a day.
+    await this.#ledger.forget((part) => part === DATABASE);
+    await database.replaced.release(found.revision);
+    // A person names a backup by the second of its arrival, so no other may arrive within that one.
+    await pause(clock, 1_000, signal);
+    return true;
   }
 
   /** Has every box back up its sources. Resolves with the new backups as the repository lists them, and with a message for each failure. */
@@ -250,8 +300,9 @@ export class SiteBackups implements Service, BackupStore {
         "bad-request",
         "This box does not run Kubernetes. Use another, with --node or --api.",
       );
-    const backUpDatabase = (signal: AbortSignal) => this.#schedule.backUp(this.#database, signal);
-    const options = { ...this.#options, store: this, turn: this.#turn, backUpDatabase, report };
+    const backUpDatabase = (signal: AbortSignal) => this.#schedule.backUp(this.#database(), signal);
+    const saveReplaced = (signal: AbortSignal) => this.#saveReplaced(signal);
+    const options = { ...this.#options, store: this, turn: this.#turn, backUpDatabase, saveReplaced, report };
     const restore = new Restore(options, request);
     const restored = await restore.run();
     logger.log("info", "Restored from a backup.", { parts: request.parts.join(), id: restored.backup?.id });
