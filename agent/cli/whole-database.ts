@@ -149,15 +149,20 @@ interface Upload extends Pick<LoadRequest, "only"> {
   readonly path: string;
   /** Has the boxes keep the data that is replaced, for `takeReplaced`. */
   readonly keeps?: boolean;
+  readonly skipsHooks?: boolean;
 }
 
 /** Uploads an SQLite file, which is loaded atomically. The result has no `keys` field if etcd keys are not involved. */
 export async function sendDatabase(
   apis: readonly ApiAddress[],
-  { purpose, path, only, keeps }: Upload,
+  { purpose, path, only, keeps, skipsHooks }: Upload,
 ): Promise<Partial<Loaded>> {
   const { size } = await stat(path);
-  const query = new URLSearchParams({ ...(only && { only }), ...(keeps && { keep: "true" }) });
+  const query = new URLSearchParams({
+    ...(only && { only }),
+    ...(keeps && { keep: "true" }),
+    ...(skipsHooks && { hooks: "false" }),
+  });
   const target = query.size === 0 ? PATHS[purpose] : `${PATHS[purpose]}?${query}`;
   const upload = { target, path, size, whenSent: "upload complete; the nodes are loading the data" };
   return firstApi(apis, async (api) => {

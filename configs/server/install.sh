@@ -27,8 +27,14 @@ installed=/etc/systemd/system/trivet-broker.service
 [ -x $node ] && [ "$($node -p 'parseInt(process.versions.node)')" -ge 26 ] ||
     fail "The server needs Node 26 from Trivet's release. Run: sudo apt install ./trivet-node_*_$(dpkg --print-architecture).deb"
 
+# Pruning needs the keys of the backups, which must not be copied to a separate server.
+fleet=$(dirname "$directory")
+programs="mosquitto nginx docker-registry victoria-metrics"
+has_keys() { [ -e "$fleet/fleet.json" ] && [ -e "$fleet/secrets/operator.password" ]; }
+if has_keys; then programs="$programs restic"; fi
+
 missing=
-for program in mosquitto nginx docker-registry victoria-metrics; do
+for program in $programs; do
     [ -x "/usr/sbin/$program" ] || [ -x "/usr/bin/$program" ] || missing="$missing $program"
 done
 # shellcheck disable=SC2086
@@ -74,3 +80,9 @@ for service in $services; do
     fail "$service does not start. Fix the cause above, and run this script again."
 done
 echo "The broker and the registry are running. The sites must be able to reach @HOST@ on the TCP ports @BROKER_PORT@ and @WEB_PORT@."
+if has_keys && command -v trivet >/dev/null; then
+    cd "$fleet"
+    trivet backup prune --install
+else
+    echo "Nothing prunes the backups yet. In the fleet's directory, run: sudo trivet backup prune --install"
+fi

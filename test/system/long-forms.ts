@@ -25,6 +25,7 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
     PAGED_VALUES: 50,
     ELECTION_MS: 900,
   },
+  "cluster/fleet/backup-server": { DAYS: 366 },
   "cluster/fleet/fleet": { KILLS: 20 },
   "cluster/hostile/broker-clients": { ATTACK_MS: 20_000 },
   "integration/hostile/clients": { MUTATIONS: 1_000 },

@@ -27,6 +27,7 @@ import {
 import { confirm, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { formatMib } from "../transfer.ts";
+import { describeHooks } from "../upgrade-hooks.ts";
 import { fetchBackup, sendDatabase, takeReplaced } from "../whole-database.ts";
 
 const SUBJECTS = { sql: "The SQL tables", etcd: "The etcd keys", all: "All data" } as const;
@@ -46,6 +47,7 @@ export const restoreCommand: Command = {
     },
     { name: "only", placeholder: "PART", doc: "restore one part: sql (the default) or etcd" },
     { name: "no-backup", doc: "do not back up the present database first" },
+    { name: "no-hooks", doc: "do not run the apps' upgrade hooks again afterwards" },
     YES_FLAG,
     JSON_FLAG,
     DATA_FLAG,
@@ -77,9 +79,14 @@ async function restoreTime(args: ParsedArguments, part: Part, untilMs: number): 
       : `The volumes of ${app} will be replaced with their last backups up to ${time}.`;
   if (backups.some(({ isSuspect }) => isSuspect))
     printNote(`Warning: the backup of ${time} arrived after a box was stolen. The thief may have made it.`);
-  await confirm(warning, apis, args);
+  await confirmWithHooks(warning, apis, args, part);
   const isBackedUp = !args.has("no-backup");
-  const query = { time, backup: `${isBackedUp}`, ...(app === undefined ? { only: part } : { app }) };
+  const query = {
+    time,
+    backup: `${isBackedUp}`,
+    hooks: `${!args.has("no-hooks")}`,
+    ...(app === undefined ? { only: part } : { app }),
+  };
   const restored = await runBackupJob<Restored>(apis, "POST", "/backups/restore", query);
   const { backup, previous, volumes } = restored;
   const site = args.site ? `--site ${args.site.name} ` : "";
@@ -99,6 +106,16 @@ async function restoreTime(args: ParsedArguments, part: Part, untilMs: number): 
   ]);
 }
 
+async function confirmWithHooks(
+  warning: string,
+  apis: readonly ApiAddress[],
+  args: ParsedArguments,
+  part: Part,
+): Promise<void> {
+  const hooks = args.has("no-hooks") || part === "etcd" ? [] : await describeHooks(apis, args.text("app"));
+  await confirm([warning, ...hooks].join("\n"), apis, args);
+}
+
 /** The server can lie about a backup's arrival, and so pass off an old one as new. It cannot change `takenMs`, which is encrypted. */
 function describeBackup({ arrivedMs, takenMs, parts }: Backup): string {
   const moment = arrivedMs - takenMs > UPLOAD_MS ? `, with the data of ${formatBackupTime(takenMs)}` : "";
@@ -116,7 +133,12 @@ async function restoreFile(args: ParsedArguments, part: Part): Promise<void> {
   const log = await stat(`${path}-wal`).catch(() => null);
   if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
   const apis = apisForAdmin(args, await resolveClusterApis(args));
-  await confirm(`${SUBJECTS[part]} will be replaced with the contents of ${path}.`, apis, args);
+  await confirmWithHooks(
+    `${SUBJECTS[part]} will be replaced with the contents of ${path}.`,
+    apis,
+    args,
+    part,
+  );
   const replaced = join(dirname(path), `replaced-${formatTimeStamp(Date.now())}.db`);
   const isBackedUp = !args.has("no-backup");
   if (isBackedUp) {
@@ -131,6 +153,7 @@ async function restoreFile(args: ParsedArguments, part: Part): Promise<void> {
     path,
     only: part === "all" ? undefined : part,
     keeps: isBackedUp,
+    skipsHooks: args.has("no-hooks"),
   } as const;
   const loaded = await sendDatabase(apis, sent).catch(async (error: unknown) => {
     const isNotApplied = isTrivetError(error) && error.code !== "outcome-unknown";

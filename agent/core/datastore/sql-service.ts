@@ -109,6 +109,8 @@ export interface LoadRequest {
   readonly admitKeys: () => void;
   /** Called before the key space is restored. See `Service.keptKeys`. */
   readonly keptKeys: () => Promise<readonly string[]>;
+  /** If present, a load of the tables ends with `markRestore`. */
+  readonly runsHooks?: boolean | undefined;
   /** If present, a load of all parts also restores the file's objects. */
   readonly objects?: Pick<ObjectsRequest, "keptAfter"> & { readonly mayAddTokens: boolean };
 }

@@ -11,7 +11,8 @@ const LISTING_PIECE_LENGTH = 16 * 1024;
 
 /**
  * Serves one request of restic's REST protocol, version 2. nginx has already checked that the login may make it, and sends a site's quota
- * in a header. There are two additions: a listing gives each file's `arrivedMs`, and its headers say how much room the site has left.
+ * in a header. There are two additions: a listing gives each file's `arrivedMs`, and its headers say how much room the site has left, and
+ * how long ago the repository was pruned.
  */
 export async function serve(
   repository: StoredRepository,
@@ -26,11 +27,17 @@ export async function serve(
     await repository.create();
     return void response.end();
   }
+  if (type === "pruned") {
+    if (method !== "POST" || quotaBytes !== null) throw new Refusal(403, "Forbidden");
+    await repository.markPruned();
+    return void response.end();
+  }
   if (type !== "config" && name === null) {
     if (method !== "GET") throw new Refusal(405, "Method Not Allowed");
     const room = quotaBytes === null ? null : await repository.room(quotaBytes);
     response.writeHead(200, {
       "content-type": LISTING_TYPE,
+      "trivet-unpruned-ms": await repository.unprunedMs(),
       ...(room && { "trivet-quota-left": room.quota, "trivet-disk-left": room.disk }),
     });
     return pipeline(toJson(repository.list(type), untilMs), response);

@@ -1,8 +1,8 @@
 import { createHash, randomUUID } from "node:crypto";
-import { link, mkdir, open, opendir, readFile, rm, stat, statfs, unlink } from "node:fs/promises";
+import { link, mkdir, open, opendir, readFile, rm, stat, statfs, unlink, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { syncDirectory, unlessMissing } from "../../platform/files/directory.ts";
+import { syncDirectory, unlessMissing, unlessSystemError } from "../../platform/files/directory.ts";
 import { type BackupPath, FILE_TYPES, type FileType } from "../gate/backup-path.ts";
 
 /** Uploads wait here until they are complete. No site's id starts with a dot. */
@@ -76,6 +76,23 @@ export class StoredRepository {
     const disk = bavail * bsize - Math.min(RESERVE_BYTES, Math.floor((blocks * bsize) / 10));
     const stored = await this.#change(async () => 0);
     return { quota: quotaBytes - stored - this.#incomingBytes, disk };
+  }
+
+  async markPruned(): Promise<void> {
+    await writeFile(this.#prunedPath, new Date().toISOString());
+  }
+
+  /** Resolves with the time since the repository was pruned. If it never was, the time counts from the first call after its creation. */
+  async unprunedMs(): Promise<number> {
+    const mark = await unlessMissing(stat(this.#prunedPath));
+    if (mark !== null) return Math.max(0, Math.round(Date.now() - mark.mtimeMs));
+    // A full disk must not keep a site from restoring.
+    if (await this.#hasConfig()) await unlessSystemError(this.markPruned());
+    return 0;
+  }
+
+  get #prunedPath(): string {
+    return `${this.#directory}.pruned`;
   }
 
   /** Prepares for `restic init`, by removing the key that an interrupted one has left. Directories appear with their files. */

@@ -9,7 +9,7 @@ import { isWebUrl } from "../../core/config/setting-kind.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type Backup, holdsDatabase } from "../../services/backup/backup.ts";
 import { asOf, type Repository, repositoriesOf, suspectIdOf } from "../../services/backup/repository.ts";
-import { listFiles, removeFile } from "../../services/backup/repository-files.ts";
+import { listFiles, markPruned, removeFile } from "../../services/backup/repository-files.ts";
 import { type RepositoryAccess, type ResticOptions, runRestic } from "../../services/backup/restic.ts";
 import { inParts } from "../../services/fleet/broker-stream.ts";
 import { parseEnrolment } from "../../services/fleet/site/enrolment.ts";
@@ -22,6 +22,8 @@ import { tryRestore } from "./trial-restore.ts";
 /** Has the URL that the sites have in `backup-to`, but with a login that may delete. */
 const BUCKET_FILE = secretPath("backup-to.url");
 const SITE_MS = 6 * UNIT_MS.h;
+/** Pruning reads the whole repository, so not daily. This leaves four more attempts before the site reports a problem. */
+const PRUNE_MS = 2.5 * UNIT_MS.d;
 const IDS_PER_COMMAND = 1_000;
 
 /** One site's backups, as head office reaches them without the site. The methods reject with `backup-failed`. */
@@ -69,6 +71,16 @@ export class StoredBackups {
     return backups;
   }
 
+  /** False if the fleet's server has all of the site's backups, and they were pruned recently. S3 does not tell. */
+  async isPruningDue(): Promise<boolean> {
+    for (const [open] of this.#places) {
+      if (open === undefined || !(await open.exists(this.#options.signal))) continue;
+      const { unprunedMs } = await listFiles(open.access, "locks", this.#options.signal);
+      if ((unprunedMs ?? Infinity) >= PRUNE_MS) return true;
+    }
+    return false;
+  }
+
   /** Removes the backups that `selectKept` does not keep, and frees their space. Resolves with the numbers that it has read back. */
   async prune(): Promise<{ readonly removed: number; readonly kept: number }> {
     let [removed, kept] = [0, 0];
@@ -108,7 +120,8 @@ export class StoredBackups {
    * restic misses its data, and stops before it deletes anything.
    */
   async #pruneOpen(repository: Repository, expired: readonly Backup[]): Promise<void> {
-    if ((await repository.removeStaleLocks(this.#options.signal)).files.length > 0)
+    const { files: locks, unprunedMs } = await repository.removeStaleLocks(this.#options.signal);
+    if (locks.length > 0)
       throw new TrivetError(
         "backup-failed",
         "A backup is running, or was interrupted in the last 30 minutes. Try again later.",
@@ -118,6 +131,7 @@ export class StoredBackups {
     for (const part of inParts(expired, IDS_PER_COMMAND))
       await runRestic(access, ["forget", ...part.map(({ id }) => id)], this.#options);
     await runRestic(access, ["prune"], this.#options);
+    if (unprunedMs !== null) await markPruned(repository.access, this.#options.signal);
   }
 
   /** Returns an access that does not see what the site adds to these directories from now on. */

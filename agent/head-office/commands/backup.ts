@@ -8,6 +8,7 @@ import {
   printLines,
   printNote,
   printResult,
+  UsageError,
 } from "../../cli/command.ts";
 import { count } from "../../platform/text/count.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
@@ -34,15 +35,23 @@ const DESK_COMMANDS: readonly Command[] = [
     name: "prune",
     summary: "at head office: verify the backups of these sites, or of all, and remove the expired ones",
     operands: "[SITE...]",
-    flags: [JSON_FLAG],
+    flags: [
+      { name: "due", doc: "skip the sites that were pruned in the last two days" },
+      { name: "install", doc: "as root: have systemd run this daily, with --due, as the owner of the keys" },
+      JSON_FLAG,
+    ],
     examples: {
-      "trivet backup prune": "frees space in every site's quota; run it once a day or once a week",
+      "trivet backup prune": "frees space in every site's quota",
+      "sudo trivet backup prune --install": "schedules that, if the fleet's server is another machine",
     },
     run: (args) =>
-      forEachSite(args, async (site) => {
-        const { removed, kept } = await site.prune();
-        return [{ removed, kept }, `removed ${count(removed, "backup")}, kept ${kept}`];
-      }),
+      args.has("install")
+        ? schedulePruning(args)
+        : forEachSite(args, async (site) => {
+            if (args.has("due") && !(await site.isPruningDue())) return [{ isSkipped: true }, "not due"];
+            const { removed, kept } = await site.prune();
+            return [{ removed, kept }, `removed ${count(removed, "backup")}, kept ${kept}`];
+          }),
   },
 ];
 
@@ -56,6 +65,18 @@ export function withDeskCommands(backup: CommandGroup): CommandGroup {
     summary: "make, list, check and prune backups",
     subcommands: [...own, ...DESK_COMMANDS],
   };
+}
+
+async function schedulePruning(args: ParsedArguments): Promise<number> {
+  if (args.operands.length > 0) throw new UsageError("--install prunes all sites, so name none");
+  const { installPruneTimer } = await import("../backups/prune-timer.ts");
+  const unit = await installPruneTimer(knownFleet().fleet);
+  printResult(
+    args,
+    { unit },
+    `Old backups are pruned every night. To read the log, run: sudo journalctl -u ${unit}`,
+  );
+  return EXIT_CODE.done;
 }
 
 async function list(args: ParsedArguments, site: string): Promise<void> {

@@ -22,6 +22,8 @@ export interface Listing {
   readonly nowMs: number;
   /** The bytes that the site may still add, within its quota and on the server's disk. Infinity if the server does not say. */
   readonly room: { readonly quota: number; readonly disk: number };
+  /** The time since the repository was pruned or created, or null if the server does not say. */
+  readonly unprunedMs: number | null;
 }
 
 /** Lists one of a repository's directories, such as `snapshots`. It is empty if there is no such repository. Rejects with `backup-failed`. */
@@ -38,6 +40,7 @@ export async function listFiles(
     ),
     nowMs: Date.parse(headers.date ?? "") || Date.now(),
     room: { quota: left("quota"), disk: left("disk") },
+    unprunedMs: "trivet-unpruned-ms" in headers ? Number(headers["trivet-unpruned-ms"]) : null,
   };
 }
 
@@ -51,6 +54,11 @@ export async function removeFile(access: RepositoryAccess, path: string, signal:
   // On S3, restic spreads the packs over 256 directories.
   const stored = access.protocol === "s3" ? path.replace(/^data\/(..)/, "data/$1/$1") : path;
   await send(access, "DELETE", urlOf(access, stored), signal);
+}
+
+/** Tells the fleet's server that the repository has been pruned. Rejects with `backup-failed`. */
+export async function markPruned(access: RepositoryAccess, signal: AbortSignal): Promise<void> {
+  await send(access, "POST", urlOf(access, "pruned"), signal);
 }
 
 async function listRest(access: RepositoryAccess, type: string, signal: AbortSignal) {
@@ -91,7 +99,7 @@ function urlOf({ url }: RepositoryAccess, path: string): URL {
 
 async function send(
   access: RepositoryAccess,
-  method: "GET" | "HEAD" | "DELETE",
+  method: "GET" | "HEAD" | "POST" | "DELETE",
   url: URL,
   stop: AbortSignal,
 ): Promise<{ readonly isFound: boolean; readonly body: string; readonly headers: IncomingHttpHeaders }> {

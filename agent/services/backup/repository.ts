@@ -93,8 +93,8 @@ export class Repository {
   }
 
   /** Makes the repository ready for a backup: creates it if it is missing, and removes stale locks. Fails fast if it cannot take one. */
-  async create(options: ResticOptions): Promise<void> {
-    const { room } = await this.removeStaleLocks(options.signal);
+  async create(options: ResticOptions): Promise<Pick<Listing, "unprunedMs">> {
+    const { room, unprunedMs } = await this.removeStaleLocks(options.signal);
     if (room.quota < ROOM_BYTES_MIN)
       throw failure(
         this.access,
@@ -105,13 +105,14 @@ export class Repository {
     while (!(await this.exists(options.signal)))
       try {
         await runRestic(this.access, ["init"], options);
-        return;
+        break;
       } catch (error) {
         // Another `restic init` has written its key, for example one that a restore has just interrupted. Either its config follows, or
         // the fleet's server removes that key after a minute.
         if (!messageOf(error).includes("Key Exists")) throw error;
         await delay(INIT_RETRY_MS);
       }
+    return { unprunedMs };
   }
 
   exists(signal: AbortSignal): Promise<boolean> {

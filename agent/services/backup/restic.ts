@@ -99,6 +99,21 @@ export async function runRestic(
   throw new TrivetError("backup-failed", `restic failed: ${reasonIn(errors, access) ?? killer ?? code}`);
 }
 
+/** Restores the directory `name` of a snapshot into `target`, and verifies it. Rejects like `runRestic`. */
+export async function restoreDirectory(
+  access: RepositoryAccess,
+  { snapshot, name, target }: Readonly<Record<"snapshot" | "name" | "target", string>>,
+  options: ResticOptions,
+): Promise<void> {
+  // restic has had this flag since 0.15.
+  const sparse = (await runRestic(access, ["restore", "--help"], options)).match(/--sparse\b/) ?? [];
+  await runRestic(
+    access,
+    ["restore", "--verify", ...sparse, `--target=${target}`, `--include=/${name}`, snapshot],
+    options,
+  );
+}
+
 /** Secrets go into the environment, because any user can read a command line. */
 function environmentFor({ protocol, url, password, proxy }: RepositoryAccess): NodeJS.ProcessEnv {
   const { origin, pathname, username, password: secret, searchParams } = new URL(url);

@@ -12,6 +12,8 @@ export interface RestoreRequest {
   readonly namespace: string | null;
   /** Whether the present database is backed up before it is replaced. */
   readonly keepsPresent: boolean;
+  /** Whether the apps then run their upgrade hooks again. */
+  readonly runsHooks: boolean;
 }
 
 export interface Restored extends Loaded {

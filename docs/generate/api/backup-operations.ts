@@ -87,6 +87,7 @@ export const BACKUP_OPERATIONS: readonly Operation[] = [
       ),
       app: text("Restores only this app's volumes."),
       backup: boolean("With `false`, the present database is not backed up first."),
+      hooks: boolean("With `false`, the apps do not run their upgrade hooks again."),
       ...FOLLOW,
     },
     response: resultOf(

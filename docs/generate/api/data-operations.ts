@@ -114,6 +114,9 @@ const LOADED = json(
   ),
 );
 
+const HOOKS = {
+  hooks: boolean("With `false`, the apps do not run their upgrade hooks again."),
+};
 const READ_TIMEOUT = {
   timeout: text("The time limit, as a duration. The default is the setting `query-timeout-ms`."),
 };
@@ -321,7 +324,7 @@ export const SQL_OPERATIONS: readonly Operation[] = [
     id: "load",
     description:
       "Replaces all data with a SQLite file. If the body is SQL instead, it runs as one transaction on the existing data. Loading etcd keys needs the same role as backing them up.",
-    parameters: { ...ONLY, ...LONG_TIMEOUT, ...PRETTY, ...REDIRECT },
+    parameters: { ...ONLY, ...HOOKS, ...LONG_TIMEOUT, ...PRETTY, ...REDIRECT },
     body: { ...DATABASE, "text/plain": text("An SQL script, up to the setting `body-limit`.") },
     response: LOADED,
     others: REDIRECTS,
@@ -334,6 +337,7 @@ export const SQL_OPERATIONS: readonly Operation[] = [
       "Replaces all data with a SQLite file, for rqlite's clients. Unlike `/db/load`, it does not accept SQL.",
     parameters: {
       ...ONLY,
+      ...HOOKS,
       keep: boolean("Has every replica keep the data that is replaced, until `DELETE /db/replaced`."),
       ...PRETTY,
     },

@@ -27,6 +27,10 @@ function start(t: Test, ...command: readonly string[]): void {
   t.teardown(() => void child.kill("SIGKILL"));
 }
 
+async function listBackups({ url }: AgentProcess): Promise<{ id: string }[]> {
+  return ((await (await fetch(`${url}/backups`)).json()) as { backups: { id: string }[] }).backups;
+}
+
 t.test("backups on S3", async (t) => {
   const desk = t.testdir();
   const [port = 0, proxyPort = 0] = await freePorts(2);
@@ -110,8 +114,6 @@ t.test("backups on S3", async (t) => {
       await run("sh", ["-c", script], { cwd: desk, env: resticEnvironment("own-till") });
       readFrom(join(desk, `${id}.db`));
     };
-    const list = async (): Promise<{ id: string }[]> =>
-      JSON.parse(await operate(leader, "backup", "list", "--json")).backups;
 
     for (const box of [leader, follower, leader, follower, leader])
       await readBackup(JSON.parse(await operate(box, "restore", time, "--json")).previous.id);
@@ -125,13 +127,13 @@ t.test("backups on S3", async (t) => {
     const untilNoCopies = () =>
       until("the copies are deleted", DEADLINE_MS, async () => (await copiesOn(leader)).length === 0 || null);
     await untilNoCopies();
-    const known = new Set((await list()).map(({ id }) => id));
+    const known = new Set((await listBackups(leader)).map(({ id }) => id));
     const interrupted = operate(follower, "restore", time).catch(String);
     await until("the load", DEADLINE_MS, async () => (await copiesOn(leader))[0] ?? null);
     await follower.kill();
     await interrupted;
     await untilNoCopies();
-    for (const { id } of await list()) if (!known.has(id)) await readBackup(id);
+    for (const { id } of await listBackups(leader)) if (!known.has(id)) await readBackup(id);
 
     closing.abort();
     await selling;
@@ -151,7 +153,7 @@ t.test("backups on S3", async (t) => {
       const tokensOf = async (box: AgentProcess) =>
         (await operate(box, "token", "list")).match(/^(kept|early|late)\b/gm)?.sort();
       const revoke = async (box: AgentProcess, name: string) => {
-        const list = async () => JSON.parse(await operate(box, "backup", "list", "--json")).backups.length;
+        const list = async () => (await listBackups(box)).length;
         await operate(box, "backup", "create");
         const before = await list();
         await operate(box, "token", "revoke", name);

@@ -8,10 +8,13 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
 import { UNIT_MS } from "../../../agent/core/config/duration.ts";
+import { PRUNE_ARGUMENTS } from "../../../agent/head-office/backups/prune-timer.ts";
+import { listFiles } from "../../../agent/services/backup/repository-files.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { BackupClient } from "../../harness/fleet/backup-client.ts";
 import { Office } from "../../harness/fleet/desk.ts";
 import { freePorts } from "../../harness/free-ports.ts";
+import { parameter } from "../../harness/parameter.ts";
 import { needPrograms, needRoot, pathOf } from "../../harness/programs.ts";
 import { readTree } from "../../harness/read-tree.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -175,6 +178,44 @@ t.test("pruning goes by arrival, and makes room in a quota that is used up", asy
   await client.backUp("more");
   const [, today, first] = await client.list();
   t.strictSame([await client.restore(today), await client.restore(first)], ["today", "2040"]);
+});
+
+t.test("daily backups never reach the quota while the timer's command runs", async (t) => {
+  const office = await openOffice(t, "0421");
+  const { client, url, directory, send } = await openSite(office, "0421");
+  const days = parameter("DAYS", 5);
+  // Without pruning, this is full after 75 days: each day takes 1.2 MB, and a backup needs 16 MiB of room.
+  const file = JSON.parse(await office.read("server/backups.json"));
+  await office.write({
+    "server/backups.json": JSON.stringify({ ...file, quotaGb: (17 + 75 * 1.2) / 1_000 }),
+  });
+  await office.reloadBroker();
+  const unprunedDays = async () => {
+    const { unprunedMs } = await listFiles(client.open.access, "locks", AbortSignal.timeout(DEADLINE_MS));
+    return Math.round(Number(unprunedMs) / UNIT_MS.d);
+  };
+  const outputs: string[] = [];
+  const dated = new Set<string>();
+  for (let day = 0; day < days; day++) {
+    await client.backUp(randomBytes(MB));
+    // Retention counts from the last arrival, so it sees a year pass if the backups arrive a day apart.
+    const arrived = new Date(Date.UTC(2024, 0, 1 + day));
+    for (const name of new Set(await readdir(join(directory, "snapshots"))).difference(dated)) {
+      await utimes(join(directory, "snapshots", name), arrived, arrived);
+      dated.add(name);
+    }
+    outputs.push(await office.run(PRUNE_ARGUMENTS.join(" ")));
+    const earlier = new Date((await stat(`${directory}.pruned`)).mtimeMs - UNIT_MS.d);
+    await utimes(`${directory}.pruned`, earlier, earlier);
+    t.ok((await unprunedDays()) <= 3, `day ${day}`);
+  }
+  t.strictSame(outputs.slice(2, 5), [
+    "0421: not due\n",
+    "0421: removed 0 backups, kept 4\n",
+    "0421: not due\n",
+  ]);
+  t.equal(await send("POST", `${url}/pruned`), 403, "a site cannot hide that nothing prunes");
+  t.comment(`${(await client.list()).length} backups are left after ${days} days.`);
 });
 
 t.test("a theft closes the repository, and what the thief has added does no harm", async (t) => {

@@ -6,6 +6,13 @@ import { join } from "node:path";
 import { type Test, t } from "tap";
 import { Tally } from "../../../agent/privileged/kubernetes-host/volumes/tally.ts";
 import { sizeOfTree, TreeCopy } from "../../../agent/privileged/kubernetes-host/volumes/tree-copy.ts";
+import { restoreDirectory, runRestic } from "../../../agent/services/backup/restic.ts";
+import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
+import { freePorts } from "../../harness/free-ports.ts";
+import { needPrograms, pathOf } from "../../harness/programs.ts";
+import { DEADLINE_MS, until } from "../../harness/until.ts";
+
+needPrograms("python3", "restic");
 
 /** Prints all that a copy must keep of the tree in the working directory. */
 const DESCRIBE = `
@@ -121,4 +128,55 @@ t.test("a lease on a file does not hold up a pass", async (t) => {
   t.teardown(() => void pod.kill());
   await once(pod.stdout, "data");
   await t.rejects(copy.update(settled()), { code: "backup-failed", message: /holds a lease/ });
+});
+
+/** An ACL in the kernel's format that lets the user 1234 read. */
+const ACL =
+  "bytes.fromhex('02000000 01000600ffffffff 02000400d2040000 04000400ffffffff 10000400ffffffff 20000000ffffffff')";
+const ATTRIBUTES = `find . | LC_ALL=C sort | python3 -c "
+import os, sys
+for path in sys.stdin.read().split():
+  print(path, sorted((name, os.getxattr(path, name)) for name in os.listxattr(path)))"`;
+
+t.test("ACLs, extended attributes and holes come back from a backup", async (t) => {
+  const { source, target, sh, copy } = open(t);
+  const python = (code: string) => sh(source, `python3 -c "import os; ${code}"`);
+  sh(source, "mkdir shared; echo 1 > shared/old; echo 2 > file; truncate -s 50M holes");
+  python(`os.setxattr('file', 'system.posix_acl_access', ${ACL}); os.setxattr('file', 'user.gone', b'1')`);
+  python(
+    `os.setxattr('shared', 'system.posix_acl_default', ${ACL}); os.setxattr('file', 'user.tag', b'old')`,
+  );
+  await copy.update(settled());
+  python("os.removexattr('file', 'user.gone'); os.setxattr('file', 'user.tag', bytes([0, 255]))");
+  python("os.setxattr('shared', 'user.empty', b'')");
+  // Its copy must not inherit the directory's default ACL.
+  sh(source, "echo 3 > moved; mv moved shared");
+  await copy.update(settled());
+  const expected = sh(source, `${DESCRIBE}; ${ATTRIBUTES}`);
+  t.match(expected, /posix_acl_access.*user\.tag.*posix_acl_default/s);
+  t.equal(sh(target, `${DESCRIBE}; ${ATTRIBUTES}`), expected, "in the copy");
+
+  const cwd = join(target, "..");
+  const [port = 0] = await freePorts(1);
+  const serve = [pathOf("rclone"), "serve", "restic", join(cwd, "repository"), `--addr=127.0.0.1:${port}`];
+  const [program = "", ...args] = [...KILL_WITH_PARENT, ...serve];
+  const server = spawn(program, args, { stdio: "ignore" });
+  t.teardown(() => void server.kill("SIGKILL"));
+  const url = `http://127.0.0.1:${port}/`;
+  await until("rclone listens", DEADLINE_MS, () => fetch(url).catch(() => null));
+  const access = {
+    protocol: "rest",
+    url,
+    password: "x",
+    authorities: null,
+    proxy: null,
+    bytesPerS: null,
+  } as const;
+  const options = { directory: join(cwd, "restic"), cwd, signal: AbortSignal.timeout(DEADLINE_MS) };
+  for (const command of [["init"], ["backup", "target"]]) await runRestic(access, command, options);
+  await restoreDirectory(access, { snapshot: "latest", name: "target", target: join(cwd, "back") }, options);
+  const restored = join(cwd, "back", "target");
+  t.equal(sh(restored, `${DESCRIBE}; ${ATTRIBUTES}`), expected, "after the restore");
+  const canMakeHoles = !sh(cwd, "restic version").startsWith("restic 0.14");
+  t.equal(statSync(join(restored, "holes")).blocks < 1_000, canMakeHoles);
 });

@@ -2,6 +2,8 @@ import { copyFile } from "node:fs/promises";
 import { join } from "node:path";
 import { type Test, t } from "tap";
 import { clusterDatabase } from "../../../agent/core/datastore/services/cluster-database.ts";
+import { ALL_KEYS, keyToString } from "../../../agent/core/store/data/kv.ts";
+import { PUT_REQUEST, RANGE_REQUEST, RANGE_RESPONSE } from "../../../agent/core/store/data/kv-messages.ts";
 import { quoteName } from "../../../agent/core/store/sql/sql-tokens.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
@@ -108,7 +110,7 @@ async function openSite(t: Test) {
     await restore(empty);
     return { before, after };
   }
-  return { send, roundTrip };
+  return { send, roundTrip, backUp, restore, kv: node.kv };
 }
 
 const table = fc.constantFrom("p", "c", '"v w"', "f");
@@ -224,3 +226,28 @@ await t.test("whatever a site accepts, its backups restore equal", async (t) => 
   await fc.assert(property, { numRuns: parameter("RUNS", 5), endOnFailure: true });
   t.ok(accepted > 20, `${accepted} requests were accepted`);
 });
+
+await t.test(
+  "a restore keeps the bound claims, although Kubernetes has not started on this box",
+  async (t) => {
+    const put = (key: string, value = "") =>
+      site.kv.write("put", PUT_REQUEST.encode({ key: Buffer.from(key), value: Buffer.from(value) }), TIMEOUT);
+    await put("/old");
+    const path = await site.backUp("keys");
+    const kept = [
+      "namespaces/shop",
+      "persistentvolumeclaims/shop/data",
+      "persistentvolumes/pvc-1",
+      "pods/shop/db-0",
+    ];
+    for (const key of kept) await put(`/registry/${key}`, "volumeName: pvc-1");
+    for (const key of ["persistentvolumeclaims/shop/pending", "pods/other/web"])
+      await put(`/registry/${key}`);
+    await site.restore(path);
+    const found = await site.kv.read({ kind: "kv-range", request: RANGE_REQUEST.encode(ALL_KEYS) }, CURRENT);
+    const keys =
+      found.kind === "kv-range" &&
+      RANGE_RESPONSE.decode(found.response).kvs.map(({ key }) => keyToString(key));
+    t.strictSame(keys, ["/old", ...kept.map((key) => `/registry/${key}`)]);
+  },
+);

@@ -99,6 +99,18 @@ t.test("awkward releases end as they should", async (t) => {
     await team.run(line, "--set=word=next");
   });
 
+  await step("a restore names the upgrade hooks, and runs them again", async (t) => {
+    await team.run(line, "--set=migration=sleep 1");
+    const before = await kubectl("get job migrate --output=jsonpath={.metadata.uid}");
+    const [time] = /^\S+Z/m.exec(await office.run("--site 0421 backup create")) ?? [];
+    t.match(await office.try(`--site 0421 restore ${time}`), { stderr: /run again: Job migrate of db/ });
+    await office.run(`--site 0421 restore ${time} --yes`);
+    await box.untilShown(
+      "--namespace=db get job migrate --output=jsonpath={.metadata.uid}",
+      new RegExp(`^(?!${before}).`),
+    );
+  });
+
   await step("a StatefulSet does not come back with an empty volume", async (t) => {
     await team.until("app status db", /^0421 +ready/m);
     await kubectl("delete namespace db");

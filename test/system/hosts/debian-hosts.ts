@@ -23,7 +23,7 @@ const REBOOT_EXIT_CODE = 133;
 const PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const OUTPUT_BYTES_MAX = 16 * 1024 * 1024;
 /** What `server/install.sh` installs. A host has no Internet access, so a test must download them first. */
-export const SERVER_PACKAGES = ["mosquitto", "nginx", "docker-registry", "victoria-metrics"];
+export const SERVER_PACKAGES = ["mosquitto", "nginx", "docker-registry", "victoria-metrics", "restic"];
 /** The fence adds the site address, which a container may not do by default. */
 const FOR_AGENTS = ["--capability=CAP_NET_ADMIN", "--boot"];
 /**

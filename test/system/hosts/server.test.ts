@@ -55,6 +55,15 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     t.match(await sh(office, "ss -Hltn sport 8428"), "127.0.0.1:8428");
   });
 
+  await t.test("it schedules the pruning, as the owner of the keys", async (t) => {
+    t.equal(await sh(office, "systemctl is-active trivet-prune-shop.timer"), "active");
+    await sh(office, "systemctl start trivet-prune-shop.service");
+    t.equal(
+      await sh(office, "systemctl show -P User trivet-prune-shop.service"),
+      await sh(office, "id -u ana"),
+    );
+  });
+
   await t.test("a site that is enrolled later logs in, and downloads its software", async (t) => {
     await atDesk("trivet site create 0421");
     await box.write("etc/credstore/trivet-site", await atDesk("cat secrets/0421.site"));

@@ -67,7 +67,7 @@ async function openSite(t: Test) {
     await until("the ledger", DEADLINE_MS, async () => ledger.isLoaded || null);
     const schedule = new Schedule({
       ...{ ...options, ledger, turn, settings: { backupIntervalS: 86_400 }, resticPath: "" },
-      repository: () => ({ id: "1", access: ACCESS, create: async () => undefined }),
+      repository: () => ({ id: "1", access: ACCESS, create: async () => ({ unprunedMs: site.skippedMs }) }),
       sources: () => site.sources,
     });
     return { turn, schedule };

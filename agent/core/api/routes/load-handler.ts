@@ -63,11 +63,13 @@ export class LoadHandler {
       const only = part === "all" ? undefined : part;
       const admitKeys = (): void => admitToKeySpace(this.#api, request);
       const keptKeys = () => this.#services.keptKeys();
+      const runsHooks =
+        kind === "addition" ? undefined : parameters.choice("hooks", ["true", "false"], "true") === "true";
       const isKept = kind === "database" && parameters.flag("keep");
       const keptAfter = isKept ? await database.replaced.keep("file") : Infinity;
       const objects = { keptAfter, mayAddTokens: isAdmitted(() => request.admit("admin")) };
       const loaded = await database
-        .load(path, { isAdded: kind === "addition", only, admitKeys, keptKeys, objects })
+        .load(path, { isAdded: kind === "addition", only, admitKeys, keptKeys, objects, runsHooks })
         .catch(async (error: unknown) => {
           const isRefused = isTrivetError(error) && errorTraits(error.code).outcome !== "unknown";
           if (isKept && isRefused) await database.replaced.release(keptAfter);

@@ -4,7 +4,6 @@ import { invariant } from "../../../platform/invariant.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import { type DiskWatch, reserveBytes } from "../../replica/disk-state.ts";
-import type { KeyRange } from "../../store/data/kv-messages.ts";
 import { fileTimeoutMs, LOAD_CHUNK_BYTES_MAX } from "../../store/data/limits.ts";
 import { unpackedPath } from "../../store/data/saved-objects.ts";
 import type { CommandResult } from "../../store/data/types.ts";
@@ -19,9 +18,10 @@ import {
   requireFreeSpace,
 } from "../../store/worker/prepare-load.ts";
 import type { Datastore, StoreFiles } from "../datastore.ts";
+import { markRestore } from "../restore-mark.ts";
 import type { DatabaseService, Loaded, LoadRequest, QueryOptions } from "../sql-service.ts";
 import { ClusterReplacedData } from "./replaced-data.ts";
-import { createServices, openSession } from "./services.ts";
+import { clusterKv, createServices, openSession } from "./services.ts";
 
 export function clusterDatabase(parts: LoadParts): DatabaseService {
   const { datastore, clock, disk, directory, ownKinds } = parts;
@@ -39,6 +39,19 @@ export function clusterDatabase(parts: LoadParts): DatabaseService {
       const request = { kind: "files", use: (store: StoreFiles) => act(store).then(resolve) } as const;
       datastore.read(request, { level, deadline: new Deadline(clock, timeoutMs) }).catch(reject);
     });
+  const finishLoad = async (path: string, request: LoadRequest, loaded: Loaded): Promise<Loaded> => {
+    const { objects: wanted, runsHooks } = request;
+    const rest =
+      wanted && existsSync(unpackedPath(path))
+        ? await restoreObjects({
+            path,
+            tokensPath: wanted.mayAddTokens ? path : null,
+            keptAfter: wanted.keptAfter,
+          })
+        : null;
+    if (runsHooks !== undefined && loaded.rows !== null) await markRestore(objects, null, runsHooks);
+    return { ...loaded, ...(rest && { rest }) };
+  };
   return {
     async backUp(path, request) {
       const hasTokens = request.objects === "with-tokens";
@@ -57,12 +70,7 @@ export function clusterDatabase(parts: LoadParts): DatabaseService {
     async load(path, request) {
       try {
         const loaded = await loadDatabase(parts, path, request);
-        if (request.objects === undefined || !existsSync(unpackedPath(path))) return loaded;
-        const { keptAfter, mayAddTokens } = request.objects;
-        const rest = await restoreObjects({ path, tokensPath: mayAddTokens ? path : null, keptAfter }).catch(
-          partlyRestored,
-        );
-        return { ...loaded, rest };
+        return await finishLoad(path, request, loaded).catch(partlyRestored);
       } finally {
         await cleanUpLoad(path);
       }
@@ -104,6 +112,11 @@ async function loadDatabase(
   const neededBytes = leaveBytes + (await bytesToLoad(path, parts, isAdded));
   const nodes = [await ownFreeSpace(path), ...others()];
   if (parts.includes("etcd")) admitKeys();
+  const listKept = async () => {
+    const { findBoundClaims, toRange } = await import("./bound-claims.ts");
+    const keys = [...(await keptKeys()), ...(await findBoundClaims(clusterKv(datastore, clock)))];
+    return [...new Set(keys)].map(toRange);
+  };
   const id = await openSession(datastore, "node", new Deadline(clock, CHUNK_MS));
   let sequence = 0;
   let counts: readonly number[] = [];
@@ -111,7 +124,7 @@ async function loadDatabase(
     sequence += 1;
     const isEnd = chunks.chunk === null;
     const adds = isEnd && isAdded && { adds: true as const };
-    const kept = chunks.keysChunk === null && { keptKeys: (await keptKeys()).map(toRange) };
+    const kept = chunks.keysChunk === null && { keptKeys: await listKept() };
     const proposal = { kind: "load", session: { id, sequence }, ...chunks, ...adds, ...kept } as const;
     const timeoutMs = isEnd ? fileTimeoutMs(sequence * LOAD_CHUNK_BYTES_MAX) : CHUNK_MS;
     counts = readCounts(await datastore.write(proposal, new Deadline(clock, timeoutMs)), isEnd);
@@ -123,11 +136,6 @@ async function loadDatabase(
   }
   const [rows = null, keys = null] = counts;
   return { rows: parts.includes("sql") ? rows : null, keys };
-}
-
-/** "0" follows "/", so the range for a prefix ends just after its last key. */
-function toRange(key: string): KeyRange {
-  return { key: Buffer.from(key), rangeEnd: Buffer.from(key.endsWith("/") ? `${key.slice(0, -1)}0` : "") };
 }
 
 /** Returns the count that each database file reported (see `DatabaseLoader.run`). Throws if either file rejected the entry. */

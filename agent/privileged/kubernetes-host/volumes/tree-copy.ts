@@ -3,6 +3,7 @@ import { lstat } from "node:fs/promises";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { systemErrorCode, unlessMissing } from "../../../platform/files/directory.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import { copyExtendedAttributes } from "./extended-attributes.ts";
 import { Tally } from "./tally.ts";
 
 const { O_CREAT, O_NOFOLLOW, O_NONBLOCK, O_RDONLY, O_RDWR, S_IFMT } = fs.constants;
@@ -24,7 +25,7 @@ interface Pass {
 
 /**
  * A copy of a directory, which can be brought up to date quickly. It writes only the blocks that differ, and skips the files that have not
- * changed since its last pass. It keeps owners, modes, times, holes and links, and leaves out sockets, FIFOs and devices.
+ * changed since its last pass. It keeps owners, modes, times, extended attributes, holes and links, and leaves out sockets, FIFOs and devices.
  *
  * The source belongs to a pod, which may replace any entry with a symbolic link at any moment. So each entry is opened through its parent's
  * descriptor, and no link is followed. rsync reopens entries by path, and would have to rewrite or hash a large file that has changed.
@@ -76,6 +77,8 @@ export class TreeCopy {
       else if (stats.isFile()) yield* this.#copyFile(opened, to, stats, pass);
       else if (stats.isSymbolicLink()) copyLink(from, to);
       copyAttributes(stats, to);
+      // This comes last, because a write or a change of owner removes a file's capabilities.
+      if (stats.isDirectory() || stats.isFile()) copyExtendedAttributes(opened, to);
       yield;
     } finally {
       fs.closeSync(handle);

@@ -5,7 +5,7 @@ import { syncDirectory } from "../../../platform/files/directory.ts";
 import type { Logger } from "../../../platform/logger.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { backupArguments } from "../../../services/backup/backup.ts";
-import { runRestic } from "../../../services/backup/restic.ts";
+import { restoreDirectory, runRestic } from "../../../services/backup/restic.ts";
 import { COPY_NAME, VOLUMES_DIRECTORY, volumeOf } from "../../../services/kubernetes/box-layout.ts";
 import type { VolumeBackup, VolumeRestore } from "../../../services/kubernetes/box-spec.ts";
 import type { HostResults } from "../../../services/kubernetes/host-client.ts";
@@ -142,9 +142,8 @@ export async function restoreVolume(
   const full = new AbortController();
   const watch = setInterval(() => measureDisk().roomBytes < 0 && full.abort(diskFilled()), SPACE_CHECK_MS);
   try {
-    const flags = ["--no-lock", "--verify", `--target=${join(RESTORING, "data")}`, `--include=/${part.name}`];
     const options = { directory: RESTORING, signal: AbortSignal.any([signal, full.signal]) };
-    await runRestic(access, ["restore", ...flags, snapshot], options);
+    await restoreDirectory(access, { snapshot, name: part.name, target: join(RESTORING, "data") }, options);
     // restic saves a snapshot even if it could not read some files.
     if (!existsSync(restored) || (await sizeOfTree(restored, signal)) !== part.bytes)
       throw new TrivetError("backup-failed", "the backup is incomplete");

@@ -26,6 +26,14 @@ export function hooksFor(
     );
 }
 
+/** Names the hooks that run in an upgrade, such as `Job migrate`. It omits those that are only applied, such as a Secret. */
+export function nameUpgradeHooks(objects: readonly Manifest[]): readonly string[] {
+  const hooks = new Set([...hooksFor(objects, "pre-upgrade"), ...hooksFor(objects, "post-upgrade")]);
+  return [...hooks]
+    .filter(({ kind }) => kind === "Job" || kind === "Pod")
+    .map(({ kind, metadata }) => `${kind} ${metadata.name}`);
+}
+
 export function isDeletedAfterSuccess(hook: Manifest): boolean {
   return listIn(hook, "helm.sh/hook-delete-policy").includes("hook-succeeded");
 }

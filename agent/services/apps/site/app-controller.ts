@@ -1,12 +1,22 @@
+import { findRestoreMark, type RestoreMark } from "../../../core/datastore/restore-mark.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { randomHex } from "../../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
 import type { KubeClient, Manifest } from "../../kubernetes/node/kube-client.ts";
 import { Reconciler } from "../../kubernetes/node/reconciler.ts";
+import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../format/app-report.ts";
+import { nameUpgradeHooks } from "../format/hooks.ts";
 import { type RenderOptions, render } from "../format/placeholders.ts";
 import { type Release, type ReleaseId, releaseFailed } from "../format/release.ts";
 import { AppObjects, pathsWithout, withHashes } from "./app-objects.ts";
-import { changeState, isSameRevision, type Revision, type SiteApp, type StateStore } from "./app-state.ts";
+import {
+  changeState,
+  isSameRevision,
+  type Revision,
+  type SiteApp,
+  type StateStore,
+  type Trouble,
+} from "./app-state.ts";
 import { type AppAccess, isDenied } from "./app-tokens.ts";
 import { Installation } from "./installation.ts";
 import { pruneRestored } from "./inventory.ts";
@@ -83,9 +93,12 @@ export class AppController {
     const { objects, access, client, random } = this.#options;
     const [known, admin] = [this.#apps.find((each) => each.name === name), client()];
     if (known === undefined || admin === null) return;
+    const mark = await findRestoreMark(objects, known.entry.namespace);
     // The mirrored state may be stale, as after another box has run the controllers.
-    let state = await changeState(objects, name, ({ salt }) => ({
+    let state = await changeState(objects, name, ({ salt, good }) => ({
       salt: salt || randomHex(random, SALT_BYTES),
+      // A restore from before the app was installed does not concern it.
+      ...(good === null && { restored: mark.revision, unmigrated: null }),
     }));
     const cluster = new AppObjects({ app: name, entry: known.entry, admin, access });
     // The operator may have lowered the app's role.
@@ -102,7 +115,26 @@ export class AppController {
     if (isNew && isSameRevision(state.begun?.revision, wanted)) return;
     if (wanted === null || state.good === null) await this.#remove(app, cluster);
     else if (state.begun !== null) await this.#installation(app, cluster, state.good)?.restore(state);
+    else if (mark.revision > state.restored) await this.#migrate(app, cluster, state.good, mark);
     else await this.#watch(app, cluster, admin, state.good);
+  }
+
+  /** A hook that fails makes the app unhealthy. There is nothing to roll back to. */
+  async #migrate(app: SiteApp, cluster: AppObjects, good: Revision, mark: RestoreMark): Promise<void> {
+    const installation = this.#installation(app, cluster, good);
+    if (installation === null) return;
+    let unmigrated: Trouble | null = null;
+    try {
+      if (mark.runsHooks) await installation.migrate(app.state, mark.revision);
+    } catch (error) {
+      if (!isTrivetError(error, "release-failed")) throw error;
+      const evidence = typeof error.cause === "string" && {
+        evidence: error.cause.slice(0, EVIDENCE_LENGTH_MAX),
+      };
+      const reason = `its upgrade hooks have failed after a restore: ${error.message}`;
+      unmigrated = { reason: reason.slice(0, REASON_LENGTH_MAX), ...evidence };
+    }
+    await changeState(this.#options.objects, app.name, () => ({ restored: mark.revision, unmigrated }));
   }
 
   /** Resolves with true if the revision has become ready or has failed, and with false if it has to wait. */
@@ -133,6 +165,7 @@ export class AppController {
     if (this.#watchdogs.get(name)?.input !== input) {
       const { objects } = this.#render(app, good) ?? {};
       if (objects === undefined) return;
+      await changeState(this.#options.objects, name, () => ({ hooks: nameUpgradeHooks(objects) }));
       const [isBoxDown, disturbedMs] = [() => boxesDown().length > 0, () => this.#disturbance.atMs];
       const watchdog = new Watchdog({ clock, entry, cluster, objects, isBoxDown, disturbedMs });
       this.#watchdogs.set(name, { input, watchdog });

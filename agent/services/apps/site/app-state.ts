@@ -42,6 +42,12 @@ export interface AppState {
   readonly obstacle: Trouble | null;
   /** Null unless Kubernetes may have objects of another revision than `good`. `hooks` counts the hooks that have completed. */
   readonly begun: { readonly revision: Revision; readonly hooks: number } | null;
+  /** The upgrade hooks of `good`, which `trivet restore` names before it asks. */
+  readonly hooks: readonly string[];
+  /** The revision of the last `RestoreMark` that has been dealt with. */
+  readonly restored: number;
+  /** Why the upgrade hooks have failed after that restore. */
+  readonly unmigrated: Trouble | null;
   /** The API paths of all objects that the app may have created. */
   readonly objects: readonly string[];
   /** The API paths of the app's claims that have had a volume. */
@@ -64,6 +70,9 @@ export type StateStore = Pick<ObjectsService, "get" | "write">;
 const EMPTY: AppState = {
   ...{ good: null, readyMs: 0, trouble: null, failure: null, wait: null, obstacle: null, begun: null },
   ...{ incident: null, objects: [], volumes: [], salt: "" },
+  hooks: [],
+  restored: 0,
+  unmigrated: null,
 };
 
 export function parseState(body: Uint8Array | undefined): AppState {

@@ -3,7 +3,13 @@ import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { ignore, type Manifest } from "../../kubernetes/node/kube-client.ts";
 import type { CatalogEntry } from "../format/catalog.ts";
-import { eventsOf, hooksFor, installOrder, isDeletedAfterSuccess } from "../format/hooks.ts";
+import {
+  eventsOf,
+  hooksFor,
+  installOrder,
+  isDeletedAfterSuccess,
+  nameUpgradeHooks,
+} from "../format/hooks.ts";
 import { releaseFailed } from "../format/release.ts";
 import {
   type AppObjects,
@@ -51,10 +57,13 @@ export class Installation {
   }
 
   /** Runs the hooks, applies the objects, waits until they are ready, deletes those of earlier revisions, and records the success. */
-  async install({ good, volumes, salt }: AppState): Promise<void> {
+  async install({ good, volumes, salt, unmigrated }: AppState): Promise<void> {
     const { entry, cluster, revision, objects, timeoutMs, change, clock } = this.#options;
     // Going back to older contents runs no migration, and neither does a restart or a changed label.
-    const isUpgrade = revision.release.origin > (good?.release.origin ?? 0);
+    // Only `trivet app retry` accepts an empty volume in place of a lost one, or repeats the hooks that have failed after a restore.
+    const isRetry = revision.attempt > (good?.attempt ?? 0);
+    const isUpgrade =
+      revision.release.origin > (good?.release.origin ?? 0) || (isRetry && unmigrated !== null);
     const secrets = accessSecrets(objects, entry);
     const [denial] = secrets.flatMap((secret) => whyDenied(secret, entry) ?? []);
     if (denial) throw releaseFailed(denial);
@@ -62,8 +71,6 @@ export class Installation {
     const ordinary = all.filter(({ object }) => eventsOf(object).length === 0);
     const lasting = lastingOf(all);
     for (const each of all) await this.#accepted(each, ACCEPT_MS, () => this.#tryOut(each));
-    // Only `trivet app retry` accepts an empty volume in place of a lost one.
-    const isRetry = revision.attempt > (good?.attempt ?? 0);
     for (const each of isRetry ? [] : lasting) {
       const loss = await cluster.describeLostVolume(each, volumes);
       if (loss !== null) throw releaseFailed(loss);
@@ -78,10 +85,7 @@ export class Installation {
     }));
     const run = hashOf(revision, salt);
     const placedHooks = (when: "pre" | "post") =>
-      hooksFor(
-        isUpgrade ? all.map(({ object }) => object) : [],
-        `${when}-${good ? "upgrade" : "install"}`,
-      ).flatMap((hook) => all.filter(({ object }) => object === hook));
+      placedHooksFor(isUpgrade ? all : [], `${when}-${good ? "upgrade" : "install"}`);
     const [before, after] = [placedHooks("pre"), placedHooks("post")];
     await this.#apply(all.slice(0, secrets.length), timeoutMs);
     await this.#runHooks(before, 0, begun?.hooks ?? 0, run);
@@ -96,8 +100,24 @@ export class Installation {
     await this.#prune(all);
     await change((state) => ({
       ...{ good: revision, readyMs: clock.wallMs(), trouble: null, failure: null, begun: null },
+      hooks: nameUpgradeHooks(objects),
+      unmigrated: isUpgrade ? null : state.unmigrated,
       volumes: isRetry ? [] : lasting.flatMap(claimsFor).filter((path) => state.volumes.includes(path)),
     }));
+  }
+
+  /** Runs the upgrade hooks of this revision again, because the restore with the revision `restored` may have brought an older schema. */
+  async migrate({ salt }: AppState, restored: number): Promise<void> {
+    const { cluster, revision } = this.#options;
+    const all = await this.#place();
+    const run = `${hashOf(revision, salt)}-${restored}`;
+    for (const event of ["pre-upgrade", "post-upgrade"] as const) {
+      const hooks = placedHooksFor(all, event);
+      if (event === "post-upgrade" && hooks.length > 0)
+        await this.#untilReady(all.filter(({ object }) => eventsOf(object).length === 0 && !isTask(object)));
+      for (const hook of hooks) await this.#runHook(hook, `${run}-${event}`);
+      for (const hook of hooks) if (isDeletedAfterSuccess(hook.object)) await cluster.delete(hook);
+    }
   }
 
   /** Returns to this revision, which is the last good one. It does not wait for the pods, since the health check reports on those. */
@@ -149,13 +169,17 @@ export class Installation {
     for (const [nth, hook] of hooks.entries()) {
       if (first + nth < done) continue;
       // One object may be a hook for two events.
-      if (isTask(hook.object)) await this.#start(hook, `${run}-${first}`, true);
-      else await this.#apply([hook], ACCEPT_MS);
-      await this.#untilReady([hook]);
+      await this.#runHook(hook, `${run}-${first}`);
       await change(() => ({ begun: { revision, hooks: first + nth + 1 } }));
     }
     // As in Helm, these are deleted only now, because a later hook may need an earlier one.
     for (const hook of hooks) if (isDeletedAfterSuccess(hook.object)) await cluster.delete(hook);
+  }
+
+  async #runHook(hook: Placed, run: string): Promise<void> {
+    if (isTask(hook.object)) await this.#start(hook, run, true);
+    else await this.#apply([hook], ACCEPT_MS);
+    await this.#untilReady([hook]);
   }
 
   /** A task cannot be changed, so one from an earlier installation is replaced. An ordinary Job stays if it is the same and has not failed. */
@@ -276,6 +300,14 @@ export function lastingOf(all: readonly Placed[]): readonly Placed[] {
       isOrdinary(each) ||
       !(isTask(each.object) || isDeletedAfterSuccess(each.object) || paths.has(each.path)),
   );
+}
+
+function placedHooksFor(all: readonly Placed[], event: Parameters<typeof hooksFor>[1]): readonly Placed[] {
+  const hooks = hooksFor(
+    all.map(({ object }) => object),
+    event,
+  );
+  return hooks.flatMap((hook) => all.filter(({ object }) => object === hook));
 }
 
 /** Keeps Kubernetes from deleting a Job before the site has seen how it ended. */

@@ -58,7 +58,7 @@ export class Watchdog {
     }
     // The operator may have raised the app's role again, so that the repair has created an access Secret.
     const objects = [...new Set([...state.objects, ...this.#placed.map(({ path }) => path)])];
-    const trouble = this.#damage ?? (await this.#findTrouble(state));
+    const trouble = state.unmigrated ?? this.#damage ?? (await this.#findTrouble(state));
     return { objects, volumes: [...volumes], trouble, incident: await this.#findIncident(state, trouble) };
   }
 

@@ -24,6 +24,8 @@ export interface PartRecord {
   readonly failure: string | null;
   /** The value of `Ledger.request` when the last attempt began. */
   readonly request: number;
+  /** How long the repository had gone without pruning at the last backup. Absent if the server does not say. */
+  readonly unprunedDays?: number | undefined;
   /** The revisions of the access tokens in the last backup. */
   readonly tokens?: readonly number[] | undefined;
 }
@@ -36,6 +38,7 @@ const RECORD = json(
     sinceMs: uint,
     failure: nullable(text),
     request: uint,
+    unprunedDays: optional(uint),
     tokens: optional(list(uint)),
   }),
 );

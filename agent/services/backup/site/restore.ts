@@ -46,6 +46,7 @@ export class Restore {
   readonly #scratchPaths: string[] = [];
   /** The result of `ReplacedData.keep`, or null if the replaced data is not kept. */
   #kept: number | null = null;
+  #failure: unknown = null;
 
   constructor(options: RestoreOptions, request: RestoreRequest) {
     this.#options = options;
@@ -64,13 +65,24 @@ export class Restore {
     return turn.run("restore", async (signal) => {
       const loaded = backup ? await this.#restoreDatabase(backup, all, signal) : { rows: null, keys: null };
       const volumes = parts.includes("volumes") ? await this.#restoreVolumes(backups, signal) : [];
-      const previous = this.#kept === null ? null : await this.#savePrevious(signal);
+      // This failure must not keep the rest of the restore from being done.
+      const previous =
+        this.#kept === null
+          ? null
+          : await this.#savePrevious(signal).catch((error: unknown) => {
+              this.#failure = error;
+              return null;
+            });
       return { backup, previous, ...loaded, volumes };
     });
   }
 
-  /** Call this once the boxes have finished. Rejects with `conflict` if a person has meanwhile decided otherwise for one of the volumes. */
+  /**
+   * Call this once the boxes have finished. Rejects with `backup-failed` if the backup that undoes the restore is missing, and with
+   * `conflict` if a person has meanwhile decided otherwise for one of the volumes.
+   */
   async readBack({ volumes }: Restored): Promise<void> {
+    if (this.#failure !== null) throw this.#failure;
     if (volumes.length === 0) return;
     const claims = await this.#withVolumes(
       (found) => found.findUnrestored(volumes),

@@ -43,7 +43,7 @@ const PARTS = new Map<string, RestoreRequest["parts"]>([
   ["all", ["sql", "etcd", "objects", "volumes"]],
 ]);
 
-/** Reads `time`, `only` or `app`, and `backup`. Throws `bad-parameter`, or `not-found` for an unknown app. */
+/** Reads `time`, `only` or `app`, `backup` and `hooks`. Throws `bad-parameter`, or `not-found` for an unknown app. */
 export function parseRestoreRequest(
   parameters: RouteParameters,
   namespaceOf: (app: string) => string | null,
@@ -55,5 +55,11 @@ export function parseRestoreRequest(
   const namespace = app === undefined ? null : namespaceOf(app);
   if (app !== undefined && namespace === null)
     throw new TrivetError("not-found", `This site has no app ${app}. See trivet app list.`);
-  return { untilMs, parts, namespace, keepsPresent: parameters.text("backup") !== "false" };
+  return {
+    untilMs,
+    parts,
+    namespace,
+    keepsPresent: parameters.text("backup") !== "false",
+    runsHooks: parameters.text("hooks") !== "false",
+  };
 }

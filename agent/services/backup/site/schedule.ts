@@ -117,11 +117,14 @@ export class Schedule {
     let outcome: Pick<PartRecord, "failure"> & Partial<PartRecord>;
     try {
       const deadline = AbortSignal.timeout(CREATE_MS);
-      await open.create({ directory, signal: AbortSignal.any([signal, deadline]) }).catch((error) => {
-        throw deadline.aborted ? new TrivetError("backup-failed", "The server does not respond.") : error;
-      });
+      const { unprunedMs } = await open
+        .create({ directory, signal: AbortSignal.any([signal, deadline]) })
+        .catch((error) => {
+          throw deadline.aborted ? new TrivetError("backup-failed", "The server does not respond.") : error;
+        });
       const { takenMs, tokens } = await source.backUp({ access: open.access, cluster, signal });
-      outcome = { takenMs: Math.floor(takenMs), tokens, failure: null };
+      const unprunedDays = unprunedMs === null ? undefined : Math.floor(unprunedMs / (24 * HOUR_MS));
+      outcome = { takenMs: Math.floor(takenMs), tokens, unprunedDays, failure: null };
       this.#retries.delete(of);
       logger.log("info", "Backup completed.", { of, tookMs: Math.round(clock.nowMs() - startMs) });
     } catch (error) {

@@ -1,5 +1,6 @@
 import { join } from "node:path";
 import type { Settings } from "../../../core/config/settings.ts";
+import { markRestore } from "../../../core/datastore/restore-mark.ts";
 import type { DatabaseService, LoadRequest } from "../../../core/datastore/sql-service.ts";
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import type { Service, ServiceRoute } from "../../../core/status/service.ts";
@@ -315,6 +316,9 @@ export class SiteBackups implements Service, BackupStore {
         claims.includes(claim) ? `${claim}: ${state}` : [],
       ),
     );
+    // The hooks must find the restored volumes in place.
+    if (restored.rows !== null || claims.length > 0)
+      await markRestore(this.#options.objects, request.namespace, request.runsHooks);
     await restore.readBack(restored);
     return restored;
   }
