@@ -12,7 +12,7 @@ import {
   refuseFlags,
 } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
-import { fetchBackup } from "../whole-database.ts";
+import { fetchBackup, takeReplaced } from "../whole-database.ts";
 
 const createCommand: Command = {
   name: "create",
@@ -21,6 +21,7 @@ const createCommand: Command = {
   flags: [
     { name: "sql", doc: "write SQL statements instead of a database file" },
     { name: "noleader", doc: "write this node's replica to the file, even without a quorum" },
+    { name: "replaced", doc: "move the data that an interrupted restore has replaced to the file" },
     JSON_FLAG,
     DATA_FLAG,
     API_FLAG,
@@ -35,7 +36,7 @@ const createCommand: Command = {
 };
 
 async function backUpSite(args: ParsedArguments): Promise<void> {
-  refuseFlags(args, ["sql", "noleader"], "a backup without a FILE");
+  refuseFlags(args, ["sql", "noleader", "replaced"], "a backup without a FILE");
   const apis = apisForAdmin(args, await resolveClusterApis(args));
   type Made = { readonly backups: readonly Backup[]; readonly failures: readonly string[] };
   const made = await runBackupJob<Made>(apis, "POST", "/backups/create");
@@ -44,11 +45,20 @@ async function backUpSite(args: ParsedArguments): Promise<void> {
 }
 
 async function backUpToFile(args: ParsedArguments): Promise<void> {
+  if (args.has("replaced")) return saveReplaced(args);
   const path = args.operand;
   const wanted = { isSql: args.has("sql"), isOwn: args.has("noleader"), hasKeys: true };
   const apis = wanted.isOwn ? resolveApis(args) : await resolveClusterApis(args);
   const bytes = await fetchBackup(apisForAdmin(args, apis), wanted, path);
   if (path !== "-") printResult(args, { path, bytes }, `${path}: ${bytes} bytes`);
+}
+
+async function saveReplaced(args: ParsedArguments): Promise<void> {
+  refuseFlags(args, ["sql", "noleader"], "the data that a restore has replaced");
+  const path = args.operand;
+  if (!(await takeReplaced(apisForAdmin(args, await resolveClusterApis(args)), path)))
+    throw new TrivetError("not-found", "This node keeps no data that a restore has replaced.");
+  if (path !== "-") printResult(args, { path }, `The previous data is saved in ${path}.`);
 }
 
 const listCommand: Command = {

@@ -182,7 +182,7 @@ async function restoreFile(args: ParsedArguments, part: Part): Promise<void> {
 async function saveReplaced(apis: readonly ApiAddress[], path: string): Promise<void> {
   const lack = `${path} has the previous data, but may lack the writes that arrived during the restore`;
   const isSaved = await takeReplaced(apis, path).catch((cause: unknown) => {
-    const advice = "If the boxes have them, this saves them: curl -o FILE 127.0.0.1:4001/db/replaced";
+    const advice = "If the boxes have them, this saves them: trivet backup create --replaced FILE";
     throw new TrivetError("backup-failed", `${lack}: ${messageOf(cause)}\n${advice}`, { cause });
   });
   if (!isSaved)

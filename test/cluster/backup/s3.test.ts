@@ -119,6 +119,15 @@ t.test("backups on S3", async (t) => {
       await readBackup(JSON.parse(await operate(box, "restore", time, "--json")).previous.id);
     readFrom(JSON.parse(await operate(follower, "restore", file, "--json")).replaced);
 
+    const boot = {
+      method: "POST",
+      body: await readFile(file),
+      headers: leader.adminHeaders("POST", "/boot?keep"),
+    };
+    t.equal((await fetch(`${leader.url}/boot?keep`, boot)).status, 200, "as if the command had then died");
+    await operate(follower, "backup", "create", "--replaced", join(desk, "left.db"));
+    readFrom(join(desk, "left.db"));
+
     // The box dies after the load. Another one uploads what was replaced.
     const copiesOn = async ({ directory }: AgentProcess) =>
       (await readdir(join(directory, "replaced"), { recursive: true }).catch(() => [])).filter((name) =>
