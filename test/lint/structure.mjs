@@ -218,6 +218,9 @@ const FOLDERS = {
     layers: [".", "site"],
     folders: [
       ...["core/bus/bus.ts", "core/security/access-tokens.ts", "core/store/data/objects.ts"],
+      "core/store/data/replaced.ts",
+      "core/store/data/saved-objects.ts",
+      "core/store/worker/prepare-load.ts",
       "services/fleet/broker-stream.ts",
       "services/fleet/site/enrolment.ts",
       "core/config",
@@ -265,6 +268,7 @@ const FOLDERS = {
   },
   "head-office": {
     layers: [
+      "systemd.ts",
       "gate",
       "backup-store",
       "fleet/directory",

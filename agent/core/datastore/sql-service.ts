@@ -1,6 +1,7 @@
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { TransactionRequest, TransactionResponse } from "../replica/transaction-request.ts";
+import type { OpenFile } from "../store/backup/read-kept.ts";
 import type { ReplacedPaths } from "../store/data/replaced.ts";
 import type { StoreSnapshot } from "../store/data/snapshot.ts";
 import type {
@@ -138,6 +139,8 @@ export interface ReplacedData {
   keep(savedTo: "repository" | "file"): Promise<number>;
   /** Resolves with null if this node has no copy. */
   find(): Promise<Replaced | null>;
+  /** Opens one of `Replaced.paths`. */
+  open(path: string): Promise<OpenFile>;
   /** Has all replicas delete their copies. Does nothing if they have already, or if another restore has begun. */
   release(revision: number): Promise<void>;
 }

@@ -23,7 +23,7 @@ export const noDatabase: Pick<RouteContext, "database" | "scratch" | "stream"> =
     vacuum: none,
     load: none,
     restoreObjects: none,
-    replaced: { keep: none, find: none, release: none },
+    replaced: { keep: none, find: none, open: none, release: none },
   },
   scratch: { nextPath: none, take: none, write: none, read: none, remove: none },
 };

@@ -1,11 +1,8 @@
-import { createReadStream } from "node:fs";
-import { stat } from "node:fs/promises";
 import type { ServerResponse } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGzip } from "node:zlib";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import type { BackupRequest } from "../../datastore/sql-service.ts";
-import type { ReplacedPaths } from "../../store/data/replaced.ts";
+import type { BackupRequest, Replaced } from "../../datastore/sql-service.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, json } from "../http/api-response.ts";
 import { admitToKeySpace, isAdmitted, parseTimeoutMs, type RouteContext } from "./route-context.ts";
@@ -42,7 +39,7 @@ export class BackupHandler {
    * `fmt=raw` streams `app.db` unchanged, so this node needs no free space. `trivet backup create` then builds the backup on the client's disk.
    * This format is restricted to administrators, because the file contains deleted rows and the stored responses of sessions.
    */
-  async download(request: ApiRequest, replaced?: ReplacedPaths): Promise<ApiResponse> {
+  async download(request: ApiRequest, replaced?: Replaced["paths"]): Promise<ApiResponse> {
     const { incoming, outgoing, parameters } = request;
     parameters.refuse("tables", "a backup always includes all tables");
     // rqlite's `delete` format is the same as `binary` here: a single file without a WAL.
@@ -111,7 +108,7 @@ export class BackupHandler {
 
   async #openRaw(request: BackupRequest): Promise<Download> {
     const kept = request.replaced?.sql;
-    if (kept !== undefined) return { size: (await stat(kept)).size, content: createReadStream(kept) };
+    if (kept !== undefined) return this.#api.database.replaced.open(kept);
     const snapshot = await this.#api.database.openSnapshot(request);
     const size = snapshot.files.find(({ name }) => name === "app.db")?.bytes ?? 0;
     async function* pieces(): AsyncGenerator<Uint8Array> {

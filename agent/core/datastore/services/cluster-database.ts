@@ -1,11 +1,10 @@
-import { existsSync } from "node:fs";
 import type { Clock } from "../../../platform/clock.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import { type DiskWatch, reserveBytes } from "../../replica/disk-state.ts";
+import { hasItems } from "../../store/backup/read-kept.ts";
 import { fileTimeoutMs, LOAD_CHUNK_BYTES_MAX } from "../../store/data/limits.ts";
-import { unpackedPath } from "../../store/data/saved-objects.ts";
 import type { CommandResult } from "../../store/data/types.ts";
 import {
   bytesToLoad,
@@ -42,7 +41,7 @@ export function clusterDatabase(parts: LoadParts): DatabaseService {
   const finishLoad = async (path: string, request: LoadRequest, loaded: Loaded): Promise<Loaded> => {
     const { objects: wanted, runsHooks } = request;
     const rest =
-      wanted && existsSync(unpackedPath(path))
+      wanted && hasItems(path)
         ? await restoreObjects({
             path,
             tokensPath: wanted.mayAddTokens ? path : null,

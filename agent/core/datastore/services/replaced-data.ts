@@ -1,12 +1,13 @@
-import { existsSync } from "node:fs";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
-import { REPLACED_KEY, type ReplacedPaths, replacedPath } from "../../store/data/replaced.ts";
+import { findReplacedPaths, openFile } from "../../store/backup/read-kept.ts";
+import { REPLACED_KEY } from "../../store/data/replaced.ts";
 import type { ObjectsService } from "../objects-service.ts";
 import type { Replaced, ReplacedData } from "../sql-service.ts";
 
 const TIMEOUT = { timeoutMs: 60_000 } as const;
 
 export class ClusterReplacedData implements ReplacedData {
+  readonly open = openFile;
   readonly #objects: ObjectsService;
   readonly #directory: string;
 
@@ -29,10 +30,7 @@ export class ClusterReplacedData implements ReplacedData {
     const { object } = await this.#objects.get(REPLACED_KEY, { level: "linearizable", ...TIMEOUT });
     if (object === null) return null;
     const { revision } = object;
-    const all = (["sql", "etcd", "objects"] as const).map(
-      (part) => [part, replacedPath(this.#directory, revision, part)] as const,
-    );
-    const paths: ReplacedPaths = Object.fromEntries(all.filter(([, path]) => existsSync(path)));
+    const paths = findReplacedPaths(this.#directory, revision);
     return (paths.sql ?? paths.etcd) === undefined ? null : { revision, paths };
   }
 

@@ -1,10 +1,9 @@
-import { randomUUID } from "node:crypto";
-import { createReadStream, existsSync } from "node:fs";
-import { createInterface } from "node:readline";
 import { json, list, parseJsonObject, text } from "../../../platform/encoding/codec.ts";
+import { randomHex, systemRandom } from "../../../platform/random.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
+import { readItems } from "../../store/backup/read-kept.ts";
 import type { ObjectKey, ObjectWrite } from "../../store/data/objects.ts";
-import { LINEAGE_KEY, type SavedItem, TOKEN_KIND, unpackedPath } from "../../store/data/saved-objects.ts";
+import { LINEAGE_KEY, type SavedItem, TOKEN_KIND } from "../../store/data/saved-objects.ts";
 import { retryConflict } from "../objects-service.ts";
 import type { ObjectsRequest, RestoredObjects } from "../sql-service.ts";
 import type { DataServices } from "./services.ts";
@@ -94,7 +93,7 @@ export function requireLineage({ objects }: Pick<Parts, "objects">): Promise<rea
   return retryConflict(async () => {
     const { object } = await objects.get(LINEAGE_KEY, CURRENT);
     if (object !== null) return LINEAGE.decode(object.body);
-    const lineage = [randomUUID()];
+    const lineage = [randomHex(systemRandom, 16)];
     await objects.write(
       [{ kind: "put", key: LINEAGE_KEY, body: LINEAGE.encode(lineage), revision: 0 }],
       TIMEOUT,
@@ -126,11 +125,4 @@ async function put(
     if (isTrivetError(error, "conflict")) return false;
     throw error;
   }
-}
-
-async function* readItems(backupPath: string): AsyncGenerator<SavedItem> {
-  const path = unpackedPath(backupPath);
-  if (!existsSync(path)) return;
-  await using input = createReadStream(path);
-  for await (const line of createInterface({ input })) yield JSON.parse(line);
 }

@@ -111,7 +111,8 @@ function runWrite(
     mayGrow ? null : file.usedBytes,
     isDeletion ? stream.appended.bytes : 0,
   ];
-  const mayDefine = statements.some(({ sql, isInternal }) => !isInternal && MAY_DEFINE.test(sql));
+  const mayDefine =
+    statements.some(({ sql }) => MAY_DEFINE.test(sql)) && !statements.some(({ isInternal }) => isInternal);
   const schemaBefore = mayDefine ? readSchema(file) : null;
   const results = run();
   const appended = isDeletion ? stream.appended.bytes - appendedBefore : 0;

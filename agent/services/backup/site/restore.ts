@@ -125,7 +125,7 @@ export class Restore {
       return { rows, keys, ...(rest && { rest }) };
     } catch (error) {
       // If nothing was replaced, nothing is to be kept. Otherwise a box uploads it once the turn is free.
-      const isRefused = isTrivetError(error) && errorTraits(error.code).outcome === "refused";
+      const isRefused = isTrivetError(error) && errorTraits(error.code).outcome !== "unknown";
       if (this.#kept !== null && isRefused && (await database.replaced.find()) === null)
         await database.replaced.release(this.#kept);
       throw error;

@@ -1,4 +1,5 @@
 import { readLineage } from "../../../core/datastore/services/restore-objects.ts";
+import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { type Backup, holdsDatabase } from "../backup.ts";
 
 /**
@@ -21,7 +22,11 @@ export async function findTokenSource(
     if (backup.isSuspect) return null;
     if (clusters.has(backup.cluster)) continue;
     clusters.add(backup.cluster);
-    const path = await unpack(backup);
+    // A damaged backup may be the reason why the person has named an earlier one. It must not fail the restore.
+    const path = await unpack(backup).catch((error) =>
+      isTrivetError(error) ? undefined : Promise.reject(error),
+    );
+    if (path === undefined) return null;
     if (backup.cluster === chosen.cluster) return path;
     if (path !== null && (await readLineage(path)).some((id) => lineage.includes(id))) return path;
   }
