@@ -24,7 +24,7 @@ import {
   refuseFlags,
   UsageError,
 } from "../command.ts";
-import { confirm, YES_FLAG } from "../confirm.ts";
+import { canAsk, confirm, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { formatMib } from "../transfer.ts";
 import { describeHooks } from "../upgrade-hooks.ts";
@@ -112,7 +112,9 @@ async function confirmWithHooks(
   args: ParsedArguments,
   part: Part,
 ): Promise<void> {
-  const hooks = args.has("no-hooks") || part === "etcd" ? [] : await describeHooks(apis, args.text("app"));
+  const isShown = canAsk(args) || (args.site && !args.has("yes"));
+  const runsHooks = part !== "etcd" && !args.has("no-hooks");
+  const hooks = isShown && runsHooks ? await describeHooks(apis, args.text("app")) : [];
   await confirm([warning, ...hooks].join("\n"), apis, args);
 }
 

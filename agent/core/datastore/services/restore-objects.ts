@@ -1,3 +1,4 @@
+import type { Clock } from "../../../platform/clock.ts";
 import { json, list, parseJsonObject, text } from "../../../platform/encoding/codec.ts";
 import { randomHex, systemRandom } from "../../../platform/random.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
@@ -18,7 +19,7 @@ const CONCURRENT_MAX = 16;
 
 interface Parts extends Pick<DataServices, "objects" | "stream"> {
   readonly ownKinds: readonly string[];
-  readonly wallMs: () => number;
+  readonly clock: Clock;
 }
 
 type Item<Kind> = SavedItem & { readonly is: Kind };
@@ -53,9 +54,9 @@ async function restoreObject(
   return revision <= keptAfter && put(parts, key, Buffer.from(body, "base64"), revision);
 }
 
-async function restoreMessage({ stream, wallMs }: Parts, item: Item<"message">): Promise<boolean> {
+async function restoreMessage({ stream, clock }: Parts, item: Item<"message">): Promise<boolean> {
   const { topic, account, expiresMs } = item;
-  const lifeMs = expiresMs === null ? undefined : Math.ceil(expiresMs - wallMs());
+  const lifeMs = expiresMs === null ? undefined : Math.ceil(expiresMs - clock.wallMs());
   if (lifeMs !== undefined && lifeMs <= 0) return false;
   // What a device has published since is more recent.
   if ((await stream.retained([{ from: topic, to: topic }], CURRENT)).messages.length > 0) return false;
