@@ -167,7 +167,6 @@ const history = fc.tuple(
   fc.array(request, { minLength: 1, maxLength: 80, size: "max" }),
 );
 
-t.setTimeout(0);
 const site = await openSite(t);
 
 const ACCEPTED: Record<string, readonly Request[]> = {
@@ -215,7 +214,6 @@ await t.test("a site refuses a change after which no backup would restore", asyn
 });
 
 await t.test("whatever a site accepts, its backups restore equal", async (t) => {
-  t.setTimeout(0);
   let accepted = 0;
   const property = fc.asyncProperty(history, async ([tables, rows, requests]) => {
     await site.send(["each", ...tables, ...rows]);
