@@ -435,11 +435,20 @@ async function retireKubernetes(
 
 async function writeBackups(context: Context, node: Node): Promise<DirectoryBackups | null> {
   const { settings } = node.agent;
-  const { database } = node.cluster.datastore;
+  const { database, objects } = node.cluster.datastore;
+  const { clusterId } = node;
   const { backupDirectory: directory, cluster, name } = settings;
   if (directory === null) return null;
   const { DirectoryBackups } = await import("./backup/directory-backups.ts");
-  return new DirectoryBackups({ ...context, settings, database, directory, prefix: `${cluster}-${name}` });
+  return new DirectoryBackups({
+    ...context,
+    settings,
+    database,
+    objects,
+    clusterId,
+    directory,
+    prefix: `${cluster}-${name}`,
+  });
 }
 
 async function uploadBackups(

@@ -228,6 +228,11 @@ export const PROBLEM_KINDS = {
     deskRemedy:
       "Fix the cause. The site tries again by itself, or at once with `trivet --site SITE backup create`.",
   },
+  "nothing-prunes-the-backups": {
+    severity: "warning",
+    remedy: "At head office, run `sudo trivet backup prune --install` in the fleet's directory.",
+    deskRemedy: "Run `trivet backup prune`, and schedule it with `sudo trivet backup prune --install`.",
+  },
   "a-restore-is-running": {
     severity: "notice",
     remedy:

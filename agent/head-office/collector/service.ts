@@ -1,18 +1,17 @@
-import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
 import { mkdir, rename, rm, symlink } from "node:fs/promises";
 import { join, resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import { promisify } from "node:util";
 import { type FlagSpec, type ParsedArguments, printLines, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { DEFAULT_FILE, openSqliteFile, readSqliteFile } from "../database/sqlite-file.ts";
 import { PUBLISHED } from "../fleet/broker/published.ts";
 import { FLEET_FILE, knownFleet } from "../fleet/directory/fleet-file.ts";
 import { COLLECTOR_KEY, passwordPath, SECRETS } from "../fleet/directory/secrets.ts";
+import { commandLine, run } from "../systemd.ts";
 import { readInto } from "./collect.ts";
 
 /**
@@ -204,16 +203,4 @@ ExecStart=${commandLine("/bin/sh", "-c", loop, "sh", resolve(FLEET_FILE), join(C
 Restart=always
 RestartSec=2
 `;
-}
-
-/** Quotes the words as systemd.service(5) requires. */
-function commandLine(...words: readonly string[]): string {
-  return words.map((word) => JSON.stringify(word).replace(/[%$]/g, "$&$&")).join(" ");
-}
-
-async function run(program: string, ...args: readonly string[]): Promise<string> {
-  const { stdout } = await promisify(execFile)(program, args).catch((cause: unknown) => {
-    throw new TrivetError("command-failed", messageOf(cause).trim(), { cause });
-  });
-  return stdout;
 }

@@ -11,6 +11,7 @@ import { syncDirectory, systemErrorCode } from "../../platform/files/directory.t
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { TokenWatch, type TokenWatchOptions } from "./token-watch.ts";
 
 /** The time allowed for this node to catch up with the cluster. */
 const CATCH_UP_MS = 60_000;
@@ -25,7 +26,7 @@ const NO_DATA_RETRY_MS = 10_000;
 const WHOLE = /^(\d{8}T\d{6}Z)\.db$/;
 const PARTIAL = /^(\d{8}T\d{6}Z)\.db\.part/;
 
-interface DirectoryBackupsOptions extends Context {
+interface DirectoryBackupsOptions extends Context, TokenWatchOptions {
   readonly database: Pick<DatabaseService, "backUp">;
   /** The backup directory. Other nodes and clusters may share it, because each manages only its own files. */
   readonly directory: string;
@@ -45,13 +46,16 @@ interface BackupReport {
 }
 
 /**
- * Writes a backup named like `<prefix>-20261219T180501Z.db` whenever the newest is `backup-interval` old. A file gets its final name once it
+ * Writes a backup named like `<prefix>-20261219T180501Z.db` whenever the newest is `backup-interval` old, or has a revoked token. A file gets its final name once it
  * is complete, verified and durable. Only then are the oldest files removed. The file names are the schedule's only state, so it needs
  * neither the other boxes nor the uplink.
  */
 export class DirectoryBackups implements Service {
   readonly #options: DirectoryBackupsOptions;
   readonly #backoff: Backoff;
+  readonly #watch: TokenWatch;
+  /** The tokens in the newest backup. After a start, those that exist then are assumed. */
+  #tokens: readonly number[] | null = null;
   #newestMs: number | null = null;
   #failures = 0;
   /** False if this node had no replica when the last backup was due. */
@@ -71,7 +75,15 @@ export class DirectoryBackups implements Service {
     this.#backoff = new Backoff(RETRY_MS.min, RETRY_MS.max, random);
     this.#upToDateMs = clock.nowMs();
     // Shutdown does not wait for a backup in progress. The next start removes the partial file.
-    scope.every(SLEEP_MS_MAX, () => this.#maybeBackUp().catch((error) => this.#waitAfter(error)), "now");
+    const task = scope.every(
+      SLEEP_MS_MAX,
+      () => this.#maybeBackUp().catch((error) => this.#waitAfter(error)),
+      "now",
+    );
+    this.#watch = new TokenWatch(options, () => {
+      this.#tokens ??= this.#watch.revisions;
+      if (this.#failure === null && this.#watch.isAnyRevoked(this.#tokens)) task.wake();
+    });
   }
 
   /** The Unix time in milliseconds of the newest backup, or null. */
@@ -139,7 +151,7 @@ export class DirectoryBackups implements Service {
   }
 
   get #dueInMs(): number {
-    if (this.#newestMs === null) return 0;
+    if (this.#newestMs === null || this.#watch.isAnyRevoked(this.#tokens ?? [])) return 0;
     return Math.max(0, this.#intervalMs - Math.abs(this.#options.clock.wallMs() - this.#newestMs));
   }
 
@@ -174,14 +186,18 @@ export class DirectoryBackups implements Service {
     const stamp = formatTimeStamp(clock.wallMs());
     const path = this.#pathOf(stamp);
     const startMs = clock.nowMs();
-    await database.backUp(`${path}.part`, {
-      format: "database",
-      level: "linearizable",
-      timeoutMs: CATCH_UP_MS,
+    const { size, tokens } = await this.#watch.during(async () => {
+      await database.backUp(`${path}.part`, {
+        format: "database",
+        objects: "with-tokens",
+        level: "linearizable",
+        timeoutMs: CATCH_UP_MS,
+      });
+      await rename(`${path}.part`, path);
+      await syncDirectory(directory);
+      return { size: (await stat(path)).size };
     });
-    await rename(`${path}.part`, path);
-    await syncDirectory(directory);
-    const { size } = await stat(path);
+    this.#tokens = tokens;
     const tookMs = Math.round(clock.nowMs() - startMs);
     logger.log("info", "Backup completed.", { path, bytes: size, tookMs });
     const all = await this.#stamps(WHOLE);

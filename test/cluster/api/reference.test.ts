@@ -190,6 +190,9 @@ t.test("SQL, objects and the stream", async () => {
   const body = await call("GET /db/backup");
   await call("POST /db/execute", { body: '["DROP TABLE sale"]' });
   for (const path of ["/db/add", "/db/load", "/boot"]) await call(`POST ${path}`, { body });
+  await call("POST /boot?keep", { body });
+  await call("GET /db/replaced");
+  await call("DELETE /db/replaced");
 });
 
 t.test("a site uses the fleet's topics as mqtt.md says, and its report has the fields there", async (t) => {

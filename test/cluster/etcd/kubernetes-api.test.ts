@@ -7,11 +7,16 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { loadAll } from "js-yaml";
 import t from "tap";
+import { markRestore } from "../../../agent/core/datastore/restore-mark.ts";
+import { AccessTokens } from "../../../agent/core/security/access-tokens.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import type { AddonContext } from "../../../agent/privileged/addons/addon.ts";
 import { serveMetrics, startMetrics } from "../../../agent/privileged/addons/metrics.ts";
 import { GROUP } from "../../../agent/privileged/addons/metrics-documents.ts";
+import type { Release } from "../../../agent/services/apps/format/release.ts";
+import { AppController } from "../../../agent/services/apps/site/app-controller.ts";
+import { type AppState, changeState } from "../../../agent/services/apps/site/app-state.ts";
 import { Takeovers } from "../../../agent/services/failover/lease.ts";
 import { type Mark, type RecordStore, writeRecords } from "../../../agent/services/failover/records.ts";
 import { PORTS } from "../../../agent/services/kubernetes/box-layout.ts";
@@ -271,4 +276,67 @@ t.test("the add-on metrics does not report that it works before kubectl can find
   });
   await until("it works", DEADLINE_MS, async () => reconcile().isWorking || null);
   t.ok(await isFound());
+});
+
+t.test("after a restore, an app runs its upgrade hooks again", async (t) => {
+  const { objects } = (await ServiceTrio.start(t)).get(0);
+  const hook = {
+    apiVersion: "v1",
+    kind: "Pod",
+    metadata: { name: "migrate", annotations: { "helm.sh/hook": "pre-upgrade" } },
+    spec: { restartPolicy: "Never", containers: [CONTAINER] },
+  };
+  const release = { objects: [hook], siteValues: {}, timeoutS: 600 } as unknown as Release;
+  const id = { sha256: "0".repeat(64), bytes: 1, number: 1, origin: 1 };
+  // This clock is fast, so that the controller looks at the app all the time.
+  const clock = { ...systemClock, nowMs: () => 50 * systemClock.nowMs() };
+  const scope = scopeFor(t);
+  const controller = new AppController({
+    ...context,
+    scope,
+    clock,
+    objects,
+    access: new AccessTokens({ ...context, scope, objects, clusterId: () => "one" }),
+    client: () => client,
+    releaseOf: () => release,
+    isImported: () => true,
+    boxesDown: () => [],
+    renderOptions: () => ({ fleet: "shop", site: "0421", unseal: () => null }),
+  });
+  let attempt = 0;
+  const untilApp = <T>(what: string, read: (state: AppState) => Promise<T | null> | T | null) =>
+    until(what, DEADLINE_MS, async () => {
+      const state = await changeState(objects, "till", () => ({}));
+      const wanted = { release: id, labels: {}, restart: 0, attempt };
+      controller.reconcile([{ name: "till", entry: { namespace: "till", sinceS: 0 }, state, wanted }]);
+      return read(state);
+    });
+  const path = "/api/v1/namespaces/till/pods/migrate";
+  const readUid = async () => (await client.get<KubeObject>(path))?.metadata.uid ?? null;
+  const endNextRun = async (phase: string): Promise<void> => {
+    const last = await readUid();
+    await untilApp("the hook runs", async () => ![last, null].includes(await readUid()) || null);
+    await client.patch(`${path}/status`, { status: { phase } });
+  };
+
+  await markRestore(objects, null, true);
+  const installed = await untilApp("the app is installed", (state) => state.good && state);
+  t.strictSame(installed.hooks, ["Pod migrate"]);
+
+  await markRestore(objects, "till", false);
+  await markRestore(objects, "other", true);
+  await untilApp("the restore is dealt with", ({ restored }) => restored > installed.restored || null);
+  t.equal(await readUid(), null, "not for an earlier restore, with --no-hooks, or for another app");
+
+  await markRestore(objects, null, true);
+  await endNextRun("Failed");
+  const { reason } = await untilApp("the app is unhealthy", ({ trouble }) => trouble);
+  t.match(reason, /upgrade hooks have failed after a restore: Pod migrate has failed/);
+
+  attempt += 1;
+  await endNextRun("Succeeded");
+  const retried = await untilApp("the retry is done", (state) =>
+    state.good?.attempt === attempt ? state : null,
+  );
+  t.strictSame([retried.trouble, retried.unmigrated], [null, null]);
 });

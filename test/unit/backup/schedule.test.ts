@@ -106,6 +106,18 @@ t.test("a failing source waits for its retry, starves no other, and is reported 
   t.equal(a.schedule.problems.length, 1);
 });
 
+t.test("a repository that nothing prunes is a problem after a week", async (t) => {
+  const { site, add, a } = await openSite(t);
+  add("database", "a", async () => null);
+  const problemsOn = async (day: number) => {
+    site.skippedMs = day * 24 * HOUR_MS;
+    await a.schedule.backUpDue();
+    return a.schedule.problems.map(({ id }) => id);
+  };
+  t.strictSame(await problemsOn(6), []);
+  t.strictSame(await problemsOn(7), ["nothing-prunes-the-backups"]);
+});
+
 t.test("two boxes never back up at once", async (t) => {
   const { add, a, b } = await openSite(t);
   const steps: string[] = [];

@@ -1,3 +1,4 @@
+import { once } from "node:events";
 import { readdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
@@ -14,6 +15,22 @@ const HOUR_MS = 3_600_000;
 
 type Options = ConstructorParameters<typeof DirectoryBackups>[0];
 
+/** A cluster's tokens, of which the first can be revoked. */
+function tokenObjects(names: readonly string[]) {
+  const key = { kind: "access", namespace: "", uid: "", createdRevision: 1, body: Buffer.from("{}") };
+  const tokens = names.map((name, nth) => ({ ...key, name, revision: nth + 1 }));
+  const { promise, resolve: revoke } = Promise.withResolvers<void>();
+  const events = tokens.slice(0, 1).map((object) => ({ type: "delete", revision: 9, object }) as const);
+  const objects: Options["objects"] = {
+    list: async () => ({ revision: 8, objects: tokens, isComplete: true }),
+    async changes({ after, signal }) {
+      await (after < 9 && names.length > 0 ? promise : once(signal, "abort"));
+      return { revision: 9, changes: [{ revision: 9, events }] };
+    },
+  };
+  return { objects, revoke };
+}
+
 function schedule(
   t: Test,
   clock: ManualClock,
@@ -23,7 +40,8 @@ function schedule(
   const scope = scopeFor(t, clock);
   const context = { scope, clock, random: new SimRandom(1), logger: { log: () => undefined } };
   const settings = { backupKeep: 1, backupIntervalS };
-  return { scope, backups: new DirectoryBackups({ ...context, prefix: "n", settings, ...given }) };
+  const tokens = { objects: tokenObjects([]).objects, clusterId: () => "one" };
+  return { scope, backups: new DirectoryBackups({ ...context, ...tokens, prefix: "n", settings, ...given }) };
 }
 
 /** A node whose backups contain `content`, or fail if that is null. */
@@ -154,4 +172,23 @@ t.test("DirectoryBackups reports a lost directory before the next backup is due"
   clock.advance(HOUR_MS);
   await asleep(clock);
   t.match(backups.nodeProblems("n1"), [{ id: "a-backup-fails" }]);
+});
+
+t.test("DirectoryBackups makes a backup as soon as a token is revoked", async (t) => {
+  const clock = new ManualClock();
+  const { objects, revoke } = tokenObjects(["gone", "kept"]);
+  const requests: unknown[] = [];
+  const backUp: Options["database"]["backUp"] = async (path, request) => {
+    await writeFile(path, "");
+    requests.push(request.objects);
+  };
+  schedule(t, clock, { database: { backUp }, directory: t.testdir(), objects });
+  await asleep(clock);
+  revoke();
+  await until("another backup", DEADLINE_MS, async () => {
+    clock.advance(1);
+    return requests.length > 1 || null;
+  });
+  await asleep(clock);
+  t.strictSame(requests, ["with-tokens", "with-tokens"]);
 });

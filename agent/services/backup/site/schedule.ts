@@ -20,6 +20,7 @@ const FORGET_MS = 30 * 24 * HOUR_MS;
 const MIRROR_POLL_MS = 20;
 const MIRROR_POLLS_MAX = 500;
 const PROBLEMS_MAX = 5;
+const UNPRUNED_DAYS_MAX = 7;
 
 type OpenRepository = Pick<Repository, "id" | "access" | "create">;
 
@@ -71,9 +72,18 @@ export class Schedule {
   get problems(): readonly Problem[] {
     const { repository, ledger, sources } = this.#options;
     if (repository() === null || !ledger.isLoaded) return [];
-    return sources()
-      .flatMap((source) => this.#findProblem(source) ?? [])
-      .slice(0, PROBLEMS_MAX);
+    const overdue = sources().flatMap((source) => this.#findProblem(source) ?? []);
+    return [...overdue.slice(0, PROBLEMS_MAX), ...this.#pruningProblems];
+  }
+
+  /** The server tells this with each backup, so the last one has the latest word. */
+  get #pruningProblems(): readonly Problem[] {
+    const records = this.#options.sources().flatMap((source) => this.recordsOf(source));
+    const [last] = records.sort((one, other) => (other?.takenMs ?? 0) - (one?.takenMs ?? 0));
+    const days = last?.unprunedDays ?? 0;
+    if (days < UNPRUNED_DAYS_MAX) return [];
+    const text = `Nothing has pruned the backups for ${days} days. They stop when they reach the quota.`;
+    return [createProblem("nothing-prunes-the-backups", "backups", text)];
   }
 
   /** Backs up each source of this box that is due, the most overdue first. Rejects as `ObjectsService` does. */
