@@ -25,7 +25,7 @@ const MAIN = "agent/main.ts";
 const ADDONS = "agent/privileged/addons/main.ts";
 const AGENT = "agent/agent.ts";
 /** The files that import an optional part of the agent on demand. */
-const SERVICE_LOADERS = /(?:services?|discovery|create-router|cluster-database)\.ts$/;
+const SERVICE_LOADERS = /(?:services?|discovery|create-router|cluster-database|observer)\.ts$/;
 /** Each of these runs in a thread or a process of its own, and is one file. */
 const PROGRAMS = {
   "store-worker": "agent/core/store/worker/store-worker.ts",

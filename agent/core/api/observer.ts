@@ -14,7 +14,6 @@ import type { ApiRequest } from "./http/api-request.ts";
 import { type ApiResponse, JSON_HEADERS, jsonText } from "./http/api-response.ts";
 import type { Router } from "./http/router.ts";
 import type { AgentFigures, SqlTimes } from "./routes/agent-metrics.ts";
-import { formatMetrics } from "./routes/agent-metrics.ts";
 import type { RouteContext } from "./routes/route-context.ts";
 
 /** The observer's data sources, which it reads on each request. */
@@ -128,6 +127,7 @@ export class Observer {
   /** Resolves with the text of `/metrics`. */
   async metrics({ budget, unsent }: Pick<RouteContext, "budget" | "unsent">): Promise<string> {
     const { fullStatus, score, journal, bus, disk, services, clock } = this.#sources;
+    const { formatMetrics } = await import("./routes/agent-metrics.ts");
     const [usage, found] = await Promise.all([readProcessUsage(), disk()]);
     return formatMetrics({
       requests: [...this.#requests].flatMap(([route, counts]) =>
