@@ -714,7 +714,8 @@ paths:
       summary: Downloads a backup.
       description: >-
         Downloads a backup. A SQLite file includes the etcd keys only if the client has the role `admin`. If the etcd API listens on
-        loopback, the role `local` is enough. `fmt=raw` and `only=etcd` need the same role. Role: `reader`.
+        loopback, the role `local` is enough. `fmt=raw` and `only=etcd` need the same role. The file has the objects and the retained
+        messages, and for an admin also the hashes of the access tokens. Role: `reader`.
       x-role: reader
       parameters:
         - name: fmt
@@ -803,6 +804,11 @@ paths:
               - sql
               - etcd
               - all
+        - name: hooks
+          in: query
+          description: With `false`, the apps do not run their upgrade hooks again.
+          schema:
+            type: boolean
         - name: timeout
           in: query
           description: The time limit, as a duration. The default is the setting `request-timeout-max-ms`.
@@ -857,6 +863,16 @@ paths:
               - sql
               - etcd
               - all
+        - name: hooks
+          in: query
+          description: With `false`, the apps do not run their upgrade hooks again.
+          schema:
+            type: boolean
+        - name: keep
+          in: query
+          description: Has every replica keep the data that is replaced, until `DELETE /db/replaced`.
+          schema:
+            type: boolean
         - name: pretty
           in: query
           description: Indents the JSON.
@@ -875,6 +891,43 @@ paths:
             application/json:
               schema:
                 $ref: '#/components/schemas/LoadResults'
+        default:
+          $ref: '#/components/responses/Error'
+  /db/replaced:
+    get:
+      operationId: getReplaced
+      tags:
+        - SQL
+      summary: Downloads a backup with every write up to the last `POST /boot?keep`.
+      description: >-
+        Downloads a backup with every write up to the last `POST /boot?keep`. It takes the parameters of `GET /db/backup`. The status is 404
+        if this node keeps no such data. Role: `local`.
+      x-role: local
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/vnd.sqlite3:
+              schema:
+                description: A SQLite file.
+        default:
+          $ref: '#/components/responses/Error'
+    delete:
+      operationId: discardReplaced
+      tags:
+        - SQL
+      summary: Has every replica delete the data that `POST /boot?keep` has kept.
+      description: 'Has every replica delete the data that `POST /boot?keep` has kept. Role: `local`.'
+      x-role: local
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                description: An empty object.
+                type: object
+                properties: {}
         default:
           $ref: '#/components/responses/Error'
   /db/add:
@@ -1829,7 +1882,7 @@ paths:
             type: string
         - name: only
           in: query
-          description: What to restore. The default is `sql`. `all` includes the volumes.
+          description: What to restore. The default is `sql`. `all` includes the volumes, the objects, the retained messages and the tokens.
           schema:
             type: string
             enum:
@@ -1844,6 +1897,11 @@ paths:
         - name: backup
           in: query
           description: With `false`, the present database is not backed up first.
+          schema:
+            type: boolean
+        - name: hooks
+          in: query
+          description: With `false`, the apps do not run their upgrade hooks again.
           schema:
             type: boolean
         - name: follow
@@ -1877,6 +1935,25 @@ paths:
                     type:
                       - integer
                       - 'null'
+                  rest:
+                    description: What has come back besides the tables and the etcd keys.
+                    type: object
+                    properties:
+                      objects:
+                        description: The number of objects.
+                        type: integer
+                      messages:
+                        description: The number of retained messages.
+                        type: integer
+                      tokens:
+                        description: The names of the access tokens. Only an admin can restore them.
+                        type: array
+                        items:
+                          type: string
+                    required:
+                      - objects
+                      - messages
+                      - tokens
                   volumes:
                     description: A claim without a backup is unchanged.
                     type: array
@@ -2268,7 +2345,7 @@ paths:
       tags:
         - Membership
       summary: Removes a node that is permanently lost.
-      description: 'Removes a node that is permanently lost. Role: `local`.'
+      description: 'Removes a node that is permanently lost. It fails with `node-alive` if any box can find that node. Role: `local`.'
       x-role: local
       parameters:
         - name: node
@@ -2280,6 +2357,11 @@ paths:
         - name: stolen
           in: query
           description: Also changes the cluster key. The node may then still be reachable.
+          schema:
+            type: boolean
+        - name: force
+          in: query
+          description: Does not search for the node's box from the other boxes, or at its last address.
           schema:
             type: boolean
       responses:
@@ -2311,6 +2393,57 @@ paths:
                 required:
                   - removed
                   - warning
+        default:
+          $ref: '#/components/responses/Error'
+  /cluster/salvage:
+    get:
+      operationId: salvage
+      tags:
+        - Membership
+      summary: Downloads the tables of the replica that this node has last set aside, with all writes in its log.
+      description: >-
+        Downloads the tables of the replica that this node has last set aside, with all writes in its log. It fails with `not-found` if
+        there is none. Role: `local`.
+      x-role: local
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/vnd.sqlite3:
+              schema:
+                description: A SQLite file.
+        default:
+          $ref: '#/components/responses/Error'
+  /cluster/dismiss:
+    post:
+      operationId: dismiss
+      tags:
+        - Membership
+      summary: Ends the problem `writes-may-be-missing` for a node.
+      description: 'Ends the problem `writes-may-be-missing` for a node. It fails with `not-found` if there is none. Role: `local`.'
+      x-role: local
+      parameters:
+        - name: node
+          in: query
+          description: The node's name or id.
+          required: true
+          schema:
+            type: string
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  dismissed:
+                    description: The problem has ended.
+                    type: boolean
+                    enum:
+                      - true
+                required:
+                  - dismissed
         default:
           $ref: '#/components/responses/Error'
   /cluster/recover:
@@ -3362,7 +3495,7 @@ components:
           items:
             $ref: '#/components/schemas/Result'
         loaded:
-          description: Present if the upload or the cluster has etcd keys.
+          description: Present if the upload has objects, or if it or the cluster has etcd keys.
           type: object
           properties:
             rows:
@@ -3375,6 +3508,25 @@ components:
               type:
                 - integer
                 - 'null'
+            rest:
+              description: What has come back besides the tables and the etcd keys.
+              type: object
+              properties:
+                objects:
+                  description: The number of objects.
+                  type: integer
+                messages:
+                  description: The number of retained messages.
+                  type: integer
+                tokens:
+                  description: The names of the access tokens. Only an admin can restore them.
+                  type: array
+                  items:
+                    type: string
+              required:
+                - objects
+                - messages
+                - tokens
           required:
             - rows
             - keys
@@ -3671,8 +3823,10 @@ components:
         - the-replicas-may-differ
         - a-node-is-rejoining
         - logs-conflict
+        - writes-may-be-missing
         - a-backup-fails
         - a-backup-is-overdue
+        - nothing-prunes-the-backups
         - a-restore-is-running
         - the-etcd-quota-is-exceeded
         - the-agent-does-not-respond
@@ -3687,6 +3841,7 @@ components:
         - a-volume-is-being-replaced
         - a-volume-was-replaced
         - a-volume-is-set-aside
+        - a-removed-box-keeps-a-volume
         - an-add-on-is-disabled
         - metrics-are-not-sent
         - kubernetes-versions-differ
