@@ -26,7 +26,7 @@ async function sourceFor(chosen: string, ...lastFirst: readonly string[]): Promi
     const body = Buffer.from(JSON.stringify(id.match(/[a-z]/g))).toString("base64");
     await writeFile(
       unpackedPath(join(directory, id)),
-      JSON.stringify({ is: "token", key: LINEAGE_KEY, body }),
+      `${JSON.stringify({ is: "token", key: LINEAGE_KEY, body })}\n`,
     );
     return join(directory, id);
   });

@@ -11,6 +11,7 @@ import { describeHealth } from "../../../agent/core/status/health.ts";
 import { findNodeProblems } from "../../../agent/core/status/node-problems.ts";
 import type { ProblemId } from "../../../agent/core/status/problem-kinds.ts";
 import { createProblem, type Problem } from "../../../agent/core/status/problems.ts";
+import { FORMAT } from "../../../agent/platform/encoding/format.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ownProblems, problemsIn } from "../../harness/problems.ts";
 import { A, a, B, b, C, c, input, peer, voters } from "../../harness/status-input.ts";
@@ -95,7 +96,7 @@ t.test("buildStatus() counts both sets while the voters are being changed", asyn
   const { extra } = buildPresence(joint, []);
   t.strictSame(
     extra,
-    { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters: [a, b], learners: [] } },
+    { format: FORMAT, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters: [a, b], learners: [] } },
     "the leader announces the new set of voters",
   );
   t.match(joint.cluster, {
@@ -387,7 +388,7 @@ t.test("buildPresence() does not announce a damaged member", async (t) => {
   const { extra } = buildPresence(status, []);
   t.strictSame(
     extra,
-    { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters, learners: [] } },
+    { format: FORMAT, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters, learners: [] } },
     "a leader announces the members",
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
