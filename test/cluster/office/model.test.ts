@@ -76,7 +76,13 @@ for (let seed = SEED; seed < SEED + SEEDS; seed++)
       } finally {
         t.comment(model.taken.join(", "));
       }
-      const verify = (table: string) =>
-        company.office.run(`fleet verify ${SITE} ${table} --collector ${company.collector.url}`);
+      const verify = (table: string) => {
+        // The model replaces a sale's last line within one transaction, which could as well be a correction of that line.
+        const answer = ["line", "discount"].includes(table) ? ["--doubles=keep"] : [];
+        return company.office.run(
+          `fleet verify ${SITE} ${table} --collector ${company.collector.url}`,
+          ...answer,
+        );
+      };
       for (const output of await Promise.all(CAPTURED.map(verify))) t.match(output, /All rows are equal/);
     });

@@ -127,9 +127,11 @@ t.test("a site with default settings", async (t) => {
     t.match(await runTrivet(["restore", file, "--api", agent.url]), { code: 1, stderr: /--data DIR/ });
     t.match(await operate(agent, "restore", file), /^Restored /);
     await untilAudited(
-      / audit Audit: request accepted\. who=operator .*what="POST \/boot" from=127\.0\.0\.1$/,
+      / audit Audit: request accepted\. who=operator .*what="POST \/boot\?keep=true" from=127\.0\.0\.1$/,
     );
-    await untilAudited(/ audit Audit: request ended\. who=operator .*"POST \/boot" .* status=200$/);
+    await untilAudited(
+      / audit Audit: request ended\. who=operator .*"POST \/boot\?keep=true" .* status=200$/,
+    );
   });
 
   await t.test("shows secrets to admins only", async (t) => {
