@@ -1,8 +1,8 @@
 import { execFile, spawn } from "node:child_process";
-import { once } from "node:events";
 import { copyFile, mkdir, readdir, readFile, symlink, writeFile } from "node:fs/promises";
 import { createServer } from "node:http";
 import { join } from "node:path";
+import { text } from "node:stream/consumers";
 import { promisify } from "node:util";
 import { chromium } from "playwright-core";
 import { type Test, t } from "tap";
@@ -114,10 +114,15 @@ async function askPrometheus(t: Test, cluster: TestCluster, directory: string): 
     `--storage.tsdb.path=${directory}/tsdb`,
     `--web.listen-address=127.0.0.1:${port}`,
   ];
-  const prometheus = spawn("prometheus", args, { stdio: "ignore" });
+  const prometheus = spawn("prometheus", [...args, "--log.level=debug"], {
+    stdio: ["ignore", "ignore", "pipe"],
+  });
+  // At this level, its log says why a scrape has failed.
+  const log = text(prometheus.stderr);
   t.teardown(async () => {
     prometheus.kill();
-    await once(prometheus, "close");
+    const lines = await log;
+    if (!t.passing()) process.stderr.write(lines);
   });
   const ask = async (query: string): Promise<readonly unknown[]> => {
     const answer = await fetch(`http://127.0.0.1:${port}/api/v1/query?${new URLSearchParams({ query })}`);
