@@ -24,7 +24,7 @@ export interface Service {
   onStatus?(status: AgentStatus): void;
   /** Wraps this node's departure from the cluster. The service must either call `leave`, or reject to prevent the departure. */
   leaveWith?(leave: () => Promise<void>): Promise<void>;
-  /** Looks for the box of an unreachable node, before its removal. Resolves within 10 s, with a clause that says how it shows, or null. */
+  /** Looks for the box of an unreachable node, before its removal. Resolves within 60 s, with a clause that says how it shows, or null. */
   lookFor?(nodeId: string): Promise<string | null>;
   /**
    * Resolves with the etcd keys that a restore must leave as they are, because they describe something that it does not rewind. One that

@@ -207,14 +207,14 @@ export class Failover implements Service {
 
   /** Pods outlive their agent, and a firewall or a bad route may hide a box. But its kernel still responds to ARP. */
   async lookFor(nodeId: string): Promise<string | null> {
-    const { bus, clock } = this.#options;
+    const { bus, clock, scope } = this.#options;
     const address = this.#allRecords.get(nodeId)?.record.kubelet;
     if (!address || hasAddress(address)) return null;
     // The box's successor may have got the same address.
     const isTaken = [...this.#allRecords].some(
       ([other, { record }]) => record.kubelet === address && bus.peers().get(other)?.up,
     );
-    const owner = isTaken ? null : await findAddressOwner(address, clock);
+    const owner = isTaken ? null : await findAddressOwner(address, clock, scope.signal);
     return owner && `a machine responds at its address ${address} (${owner})`;
   }
 

@@ -68,13 +68,13 @@ export class Restarts implements TurnInstaller {
 
   /** A trial cannot find this fault. The site would work with the address of its DNS server, say, until its uplink has to reconnect. */
   async #assertFree(address: string): Promise<void> {
-    const { live, bus, clock } = this.#options;
+    const { live, bus, clock, scope } = this.#options;
     const isOwn =
       live.settings.siteAddress?.address === address ||
       [...bus.peers().values()].some(
         ({ presence }) => Object(presence?.extra?.["failover"]).address === address,
       );
-    const owner = isOwn ? null : await findAddressOwner(address, clock);
+    const owner = isOwn ? null : await findAddressOwner(address, clock, scope.signal);
     if (owner !== null)
       throw new TrivetError("refused", `another machine (${owner}) has the address ${address}`);
   }

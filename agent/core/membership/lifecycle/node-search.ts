@@ -8,7 +8,7 @@ import type { NodeLifecycleOptions } from "./node-lifecycle.ts";
 const LOOK_FOR = "cluster/look-for";
 const SIGN = nullable(text);
 /** Longer than any `Service.lookFor` takes. */
-const TIMEOUT_MS = 15_000;
+const TIMEOUT_MS = 65_000;
 
 type NodeSearchOptions = Pick<NodeLifecycleOptions, "bus" | "scope" | "data" | "node"> & {
   readonly services: Services;
