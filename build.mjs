@@ -132,6 +132,11 @@ const PATCHES = [
 /** The other client of `pg` needs a native addon, which no box has. */
 const withoutNativePg = patch("pg", /node_modules.pg.lib.index\.js$/, [["require('./native')", "Client"]]);
 
+/** The library's file of lookup tables is CommonJS, so esbuild cannot leave out the largest one, which nothing of ours reads. */
+const withoutBluetooth = patch("systeminformation", /systeminformation.dist.common.mappings\.js$/, [
+  ["exports.bluetoothVendors = {", "void {"],
+]);
+
 /**
  * esbuild makes one chunk for each combination of dynamic imports that share a file. It does not know that the agent is already loaded when
  * it imports a service, so it would cut the agent into a hundred chunks. This plugin makes each service depend on the agent.
@@ -180,7 +185,11 @@ const { metafile } = await build({
   entryPoints: { trivet: LAUNCHER, addons: ADDONS },
   splitting: true,
 });
-const programs = await build({ ...BUNDLE, entryPoints: PROGRAMS });
+const programs = await build({
+  ...BUNDLE,
+  plugins: [...BUNDLE.plugins, withoutBluetooth],
+  entryPoints: PROGRAMS,
+});
 
 const pages = [
   // The dashboard asks other nodes on this machine while its own node is dead.
