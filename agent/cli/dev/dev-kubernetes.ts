@@ -11,7 +11,7 @@ import {
   replaceTable,
   runIp,
   setForwarding,
-} from "../../privileged/kubernetes-host/pod-network.ts";
+} from "../../privileged/kubernetes-host/network-tools.ts";
 import { runTool } from "../../privileged/kubernetes-host/run-tool.ts";
 import { PORTS } from "../../services/kubernetes/box-layout.ts";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "./dev-box.ts";

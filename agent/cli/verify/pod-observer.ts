@@ -1,7 +1,5 @@
-import { once } from "node:events";
 import { readFile } from "node:fs/promises";
-import { connect } from "node:net";
-import { systemErrorCode } from "../../platform/files/directory.ts";
+import { CLOSED_PORT, knock } from "../../platform/async/knock.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { SPEC_FILE } from "../../privileged/kubernetes-host/host.ts";
@@ -15,9 +13,6 @@ import { type Part, SETTLED_MS, toParts } from "./part.ts";
 export const NEW_PODS = "starting new pods";
 const PROBES = "/api/v1/namespaces/kube-system/pods";
 const PROBE_LABEL = "trivet/update-probe";
-/** A refusal from this unused port shows that a pod is reachable, and does not disturb the pod's program. */
-const CLOSED_PORT = 1;
-const CONNECT_MS = 3_000;
 
 /**
  * Observes this box's pods, as root. It also starts an idle pod of its own, the probe. A drained box has no other pods, and running pods
@@ -54,7 +49,7 @@ export class PodObserver {
       ...toParts({
         [NEW_PODS]: probe && (await isServing(probe)),
         "access to pods from other boxes": fromOthers.includes(true),
-        "access to Services": (await knock(apiServiceAddressOf(spec.ranges), 443)) === "open",
+        "access to Services": (await knock({ host: apiServiceAddressOf(spec.ranges), port: 443 })) === "open",
       }),
       ...(await Promise.all(pods.filter(isLongRunning).map(toPart))),
     ];
@@ -115,17 +110,7 @@ async function toPart(pod: Pod): Promise<Part> {
 /** True if the pod is ready, and this box can reach it. */
 async function isServing({ status: { conditions = [], podIP } }: Pod): Promise<boolean> {
   const isReady = conditions.some(({ type, status }) => type === "Ready" && status === "True");
-  return isReady && podIP !== undefined && (await knock(podIP, CLOSED_PORT)) !== "unreachable";
-}
-
-async function knock(host: string, port: number): Promise<"open" | "closed" | "unreachable"> {
-  const socket = connect({ host, port });
-  try {
-    await once(socket, "connect", { signal: AbortSignal.timeout(CONNECT_MS) });
-    return "open";
-  } catch (error) {
-    return systemErrorCode(error) === "ECONNREFUSED" ? "closed" : "unreachable";
-  } finally {
-    socket.destroy();
-  }
+  return (
+    isReady && podIP !== undefined && (await knock({ host: podIP, port: CLOSED_PORT })) !== "unreachable"
+  );
 }

@@ -1,6 +1,7 @@
 import { messageOf } from "../../platform/trivet-error.ts";
 import { KubeMirror } from "../../services/kubernetes/node/kube-client.ts";
-import { POLICY_TABLE, replaceTable } from "../kubernetes-host/pod-network.ts";
+import { replaceTable } from "../kubernetes-host/network-tools.ts";
+import { POLICY_TABLE } from "../kubernetes-host/pod-network.ts";
 import type { StartAddon } from "./addon.ts";
 import {
   buildAllowChains,

@@ -2,7 +2,7 @@ import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
 import { bridgeAddressOf, podNetworkOf, type Ranges } from "../../services/kubernetes/box-layout.ts";
 import type { KubeObject } from "../../services/kubernetes/node/kube-client.ts";
 import type { Pod as KubePod } from "../../services/kubernetes/node/move-pods.ts";
-import { chain } from "../kubernetes-host/pod-network.ts";
+import { chain } from "../kubernetes-host/network-tools.ts";
 
 /** Translates NetworkPolicies into the nft chains of one box. */
 

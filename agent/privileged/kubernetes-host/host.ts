@@ -50,7 +50,8 @@ import {
   receiveImage,
 } from "./images.ts";
 import { KEPT_LOGS, searchKeptLogs } from "./kept-logs.ts";
-import { POLICY_TABLE, replaceTable, setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
+import { replaceTable } from "./network-tools.ts";
+import { POLICY_TABLE, setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
 import {
   DATASTORE_FLAGS,
   describePrograms,

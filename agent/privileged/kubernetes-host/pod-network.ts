@@ -3,6 +3,7 @@ import { writeFile } from "node:fs/promises";
 import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
 import { bridgeAddressOf, podNetworkOf } from "../../services/kubernetes/box-layout.ts";
 import type { BoxSpec } from "../../services/kubernetes/box-spec.ts";
+import { chain, findLink, masquerade, replaceTable, runIp, setForwarding } from "./network-tools.ts";
 import { runTool } from "./run-tool.ts";
 
 /**
@@ -39,7 +40,7 @@ export async function setUpPodNetwork(spec: BoxSpec): Promise<void> {
   ])
     await writeFile(path, "1");
 
-  const bridge = await findBridge();
+  const bridge = await findLink(POD_BRIDGE);
   // A missing bridge means a fresh start. Block the pods' traffic until the add-on replaces this table with their policies.
   if (!bridge && addons.includes("network-policy"))
     await replaceTable(POLICY_TABLE, [
@@ -72,52 +73,16 @@ export async function setUpPodNetwork(spec: BoxSpec): Promise<void> {
   await setForwarding(POD_BRIDGE, true);
 }
 
-/**
- * Adds or removes iptables rules that allow forwarding on `link`. Docker and ufw make iptables drop forwarded packets, and a rule in our
- * nftables table cannot override that. The rules are appended last, so that an operator's own rules take precedence.
- */
-export async function setForwarding(link: string, isAllowed: boolean): Promise<void> {
-  const present = await runTool("iptables", ["--wait", "--list-rules", "FORWARD"]);
-  for (const side of ["-i", "-o"]) {
-    const rule = ["FORWARD", side, link, "-j", "ACCEPT"];
-    if (present.includes(`-A ${rule.join(" ")}\n`) !== isAllowed)
-      await runTool("iptables", ["--wait", isAllowed ? "-A" : "-D", ...rule]);
-  }
-}
-
 export async function tearDownPodNetwork(): Promise<void> {
-  const bridge = await findBridge();
+  const bridge = await findLink(POD_BRIDGE);
   await runIp([`route flush proto ${PROTOCOL}`, ...(bridge ? [`link delete ${POD_BRIDGE}`] : [])]);
   for (const table of [TABLE, POLICY_TABLE, "ip kube-proxy"]) await replaceTable(table, []);
   await setForwarding(POD_BRIDGE, false);
 }
 
-interface Link {
-  readonly ifname: string;
-  readonly addr_info: readonly { readonly family: string; readonly local: string }[];
-}
-
-async function findBridge(): Promise<Link | undefined> {
-  const links: Link[] = JSON.parse(await runTool("ip", ["-json", "address", "show", "type", "bridge"]));
-  return links.find(({ ifname }) => ifname === POD_BRIDGE);
-}
-
 /** Returns a locally administered MAC address. */
 function bridgeMacAddress(subnet: number): string {
   return `0a:58:0a:2a:${subnet.toString(16).padStart(2, "0")}:01`;
-}
-
-/** Runs all commands, even after one has failed. */
-export async function runIp(commands: readonly string[], flags: readonly string[] = []): Promise<void> {
-  await runTool("ip", [...flags, "-force", "-batch", "-"], `${commands.join("\n")}\n`);
-}
-
-/** Returns an nft chain that masquerades the packets that satisfy the expression `match`, except multicasts. */
-export function masquerade(match: string): string {
-  return chain("postrouting", [
-    "type nat hook postrouting priority srcnat",
-    `${match} ip daddr != 224.0.0.0/4 masquerade`,
-  ]);
 }
 
 /**
@@ -160,24 +125,4 @@ function exemptFromDnat(hook: string, { ranges, subnet, reservedPorts }: BoxSpec
     `ip daddr != ${ranges.services} tcp dport { ${reservedPorts.join()} } dnat to ip daddr`,
     `ip daddr ${bridgeAddressOf(ranges, subnet)} meta l4proto { tcp, udp } th dport 53 dnat to ip daddr`,
   ]);
-}
-
-/** Returns an nft chain. The first line of a base chain has its type, hook and priority. */
-export function chain(name: string, lines: readonly string[]): string {
-  return [`chain ${name} {`, ...lines, "}"].join("\n");
-}
-
-/** Replaces an nft table atomically, or deletes it if there are no chains. `name` begins with the address family. */
-export async function replaceTable(
-  name: string,
-  chains: readonly string[],
-  { isDryRun = false } = {},
-): Promise<void> {
-  // Create the table first, so that the delete cannot fail.
-  const lines = [
-    `table ${name}`,
-    `delete table ${name}`,
-    ...(chains.length > 0 ? [`table ${name} {`, ...chains, "}"] : []),
-  ];
-  await runTool("nft", [...(isDryRun ? ["--check"] : []), "-f", "-"], `${lines.join("\n")}\n`);
 }
