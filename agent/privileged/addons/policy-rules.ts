@@ -78,11 +78,12 @@ export function toPolicy({ metadata: { namespace = "", name }, spec }: KubePolic
 }
 
 /** `address` is empty until the kubelet has published it, which it does only after the pod's `postStart` hooks have run. */
-export function toPod({
-  metadata: { namespace = "", labels },
-  spec,
-  status: { podIP: address = "" },
-}: KubePod) {
+export function toPod({ metadata: { namespace = "", labels }, spec, status }: KubePod) {
+  // After a reboot, the status keeps the pod's former address, which another pod may get.
+  const hasNoSandbox = status.conditions?.some(
+    (each) => each.type === "PodReadyToStartContainers" && each.status === "False",
+  );
+  const address = hasNoSandbox ? "" : (status.podIP ?? "");
   const ports = [...spec.containers, ...(spec.initContainers ?? [])].flatMap(({ ports = [] }) => ports);
   return spec.hostNetwork ? null : { namespace, labels, node: spec.nodeName, address, ports };
 }

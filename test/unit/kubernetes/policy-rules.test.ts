@@ -5,6 +5,7 @@ import {
   buildIsolation,
   type Cluster,
   ENTRIES_MAX,
+  toPod,
   toPolicy,
 } from "../../../agent/privileged/addons/policy-rules.ts";
 
@@ -113,4 +114,19 @@ t.test("a policy that is too large allows nothing", async (t) => {
     buildAllowChains(protectDb(...Array.from({ length }, () => ({}))), "p", CLUSTER);
   t.equal(rulesOf("p_ingress", chainsFor(ENTRIES_MAX)).length, ENTRIES_MAX);
   t.strictSame(chainsFor(ENTRIES_MAX + 1), []);
+});
+
+t.test("a pod that has lost its sandbox, as in a reboot, has lost its address", async (t) => {
+  const addressWith = (status: string) =>
+    toPod({
+      metadata: metadataOf("db"),
+      spec: { containers: [] },
+      status: {
+        phase: "Running",
+        podIP: DB.address,
+        conditions: [{ type: "PodReadyToStartContainers", status }],
+      },
+    })?.address;
+  t.equal(addressWith("True"), DB.address);
+  t.equal(addressWith("False"), "");
 });
