@@ -414,6 +414,7 @@ async function runKubernetes(
     kv: node.cluster.datastore.kv,
     failover,
     isCordoned: () => updates.isCordoned,
+    isUpdating: () => updates.hasTurn,
     serveSql: api.openNetwork,
     readMetrics: api.readMetrics,
     enrolment: () => fleet.enrolment,

@@ -39,6 +39,7 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     script: "kubernetes.ts",
   },
   pods: { about: "how fast Kubernetes creates objects and starts pods, against etcd", script: "pods.ts" },
+  "pod-network": { about: "what WireGuard costs between two pods", script: "pod-network.ts" },
   "power-on": {
     about: "the time from power-on to the first sale and the first ready pod",
     script: "power-on.ts",

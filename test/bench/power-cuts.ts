@@ -14,9 +14,14 @@ import { median } from "./compare.ts";
  * duplicated.
  *
  * `--alone` cuts one follower, with Kubernetes' default timeouts and without the agent's updates to nodes and pods.
+ * `--bundle FILE` runs the `trivet.mjs` of another build.
  */
 const { values } = parseArgs({
-  options: { cuts: { type: "string", default: "10" }, alone: { type: "boolean" } },
+  options: {
+    cuts: { type: "string", default: "10" },
+    alone: { type: "boolean" },
+    bundle: { type: "string" },
+  },
 });
 const ALONE_MS = 420_000;
 /** The wait before a cut. It varies, so that cuts hit every phase of the heartbeats and leases. */
@@ -29,7 +34,10 @@ const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
 const [first] = shop.boxes as [Box];
 try {
   if (values.alone) useDefaultTimeouts();
-  for (const box of shop.boxes) box.boot(...SITE_FLAGS);
+  for (const box of shop.boxes) {
+    box.bundle = values.bundle ?? box.bundle;
+    box.boot(...SITE_FLAGS);
+  }
   await (values.alone ? measureAlone : measure)(await Scene.open(shop, 3));
 } finally {
   await shop.close();

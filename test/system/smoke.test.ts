@@ -34,6 +34,7 @@ t.test("a Debian box with Trivet's packages runs a pod", async (t) => {
 
   await box.install(...packages);
   await sh("trivet status --wait kubernetes --timeout 4m");
+  t.equal(await sh("wg show trivet-wg listen-port"), "6445\n");
   await sh("trivet image import /root/busybox.tar");
   // An image volume needs containerd 2.
   const volumes = [{ name: "image", image: { reference: BUSYBOX } }];

@@ -332,6 +332,14 @@ export const PROBLEM_KINDS = {
     remedy: "Install the same version of trivet-kubernetes on all boxes.",
     deskRemedy: "Roll out the newer version of trivet-kubernetes.",
   },
+  "pod-traffic-is-not-encrypted": {
+    severity: "notice",
+    remedy: "Upgrade or remove those boxes, and allow UDP port 6445 between all boxes.",
+  },
+  "a-box-cannot-encrypt": {
+    severity: "warning",
+    remedy: "Upgrade the box. It also needs the kernel module wireguard.",
+  },
   "a-box-ignores-its-address-range": {
     severity: "notice",
     remedy: "Give the box the same range as the cluster.",

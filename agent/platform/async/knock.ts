@@ -1,6 +1,5 @@
 import { once } from "node:events";
 import { connect, type TcpNetConnectOpts } from "node:net";
-import { systemErrorCode } from "../files/directory.ts";
 
 /** A refusal from this unused port shows that a host is reachable, and disturbs none of its programs. */
 export const CLOSED_PORT = 1;
@@ -13,7 +12,7 @@ export async function knock(target: TcpNetConnectOpts): Promise<"open" | "closed
     await once(socket, "connect", { signal: AbortSignal.timeout(CONNECT_MS) });
     return "open";
   } catch (error) {
-    return systemErrorCode(error) === "ECONNREFUSED" ? "closed" : "unreachable";
+    return (error as NodeJS.ErrnoException).code === "ECONNREFUSED" ? "closed" : "unreachable";
   } finally {
     socket.destroy();
   }

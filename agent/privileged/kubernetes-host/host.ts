@@ -36,7 +36,7 @@ import {
   parseVolumeBackup,
   parseVolumeRestore,
 } from "../../services/kubernetes/box-spec.ts";
-import { type HostVerbs, IMPORT_MS } from "../../services/kubernetes/host-client.ts";
+import { type HostResults, type HostVerbs, IMPORT_MS } from "../../services/kubernetes/host-client.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
 import { repairProgram } from "./crashes.ts";
 import {
@@ -90,7 +90,7 @@ interface Host {
 }
 
 /** See `HostVerbs`. If the network setup or a program fails, the other programs are still started, and the first error is then thrown. */
-async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
+async function applySpec(host: Host, spec: BoxSpec): Promise<HostResults["apply"]> {
   const { supervisor } = host;
   for (const path of [RUN_DIRECTORY, STATE_DIRECTORY]) await mkdir(path, { recursive: true, mode: 0o700 });
   await mkdir(IMAGES_DIRECTORY, { recursive: true });
@@ -100,7 +100,10 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
   await replaceFileAt(ADMIN_KUBECONFIG, JSON.stringify(kubeconfig), 0o600);
 
   const failures: unknown[] = [];
-  await setUpPodNetwork(spec).catch((error: unknown) => failures.push(error));
+  const whyNoWireGuard = await setUpPodNetwork(spec, supervisor).catch((error: unknown) => {
+    failures.push(error);
+    return null;
+  });
   const programs = describePrograms(spec, await findFacts(host, spec));
   const disabled: ProgramName[] = spec.runsControllers ? [] : [...CONTROLLERS];
   if (spec.metrics === null) disabled.push("vmagent");
@@ -115,6 +118,7 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
   if (!spec.addons.includes("network-policy")) await replaceTable(POLICY_TABLE, []);
   if (failures.length > 0) throw failures[0];
   await requireMemoryCgroup();
+  return whyNoWireGuard;
 }
 
 /** See `HostVerbs`. */

@@ -17,6 +17,8 @@ export interface Supervisor {
   start(name: ProgramName, args: readonly string[], environment?: Environment): Promise<void>;
   /** Resolves when the programs have exited. Pods keep running. */
   stop(names: readonly ProgramName[]): Promise<void>;
+  /** Runs a program that puts itself into the background, where it must outlive this process. Nothing restarts it. */
+  startDaemon(name: string, args: readonly string[]): Promise<void>;
   countRestarts(): Promise<readonly Restarts[]>;
   /** Resolves with the end of a program's log. A line with `EXITED` follows each run that has failed. */
   readLog(name: ProgramName): Promise<string>;
@@ -39,6 +41,10 @@ export const SYSTEMD: Supervisor = {
   },
   async stop(names) {
     await runTool("systemctl", ["stop", ...names.map(unitName)]);
+  },
+  async startDaemon(name, args) {
+    const unit = [`--unit=trivet-${name}`, "--service-type=forking", "--collect"];
+    await runTool("systemd-run", [...unit, requireTool(name), ...args]);
   },
   async countRestarts() {
     const printed = await runTool("systemctl", ["show", "--property=NRestarts", ...PROGRAMS.map(unitName)]);
@@ -83,6 +89,10 @@ export class Children implements Supervisor {
 
   async stop(names: readonly ProgramName[]): Promise<void> {
     await Promise.all(names.map((name) => this.#stop(name)));
+  }
+
+  async startDaemon(name: string, args: readonly string[]): Promise<void> {
+    await runTool(name, args);
   }
 
   async countRestarts(): Promise<readonly Restarts[]> {

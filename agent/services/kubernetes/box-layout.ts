@@ -75,6 +75,9 @@ export const PORTS = {
   kubeconfigCheck: 10263,
 } as const;
 
+/** A UDP port. It is not WireGuard's usual one, which an operator's VPN may need. */
+export const WIREGUARD_PORT = 6445;
+
 const SSH_PORT = 22;
 
 /**

@@ -44,6 +44,15 @@ const BOX_PLACE = object({
 });
 export type BoxPlace = Parsed<typeof BOX_PLACE>;
 
+/** Another box, and how pod traffic gets there. */
+const PEER = object({
+  ...BOX_PLACE.entries,
+  isEncrypted: v.optional(v.boolean(), false),
+  /** True if the box is up, but has long been silent in the tunnel. */
+  isStalled: v.optional(v.boolean(), false),
+});
+export type Peer = Parsed<typeof PEER>;
+
 /** The public part of the certificate authority, the same on all boxes. */
 const AUTHORITY_CERTIFICATES = object({
   root: CERTIFICATE,
@@ -118,7 +127,9 @@ const BOX_SPEC = object({
   /** The TCP ports that no pod or Service may take over; see `reservedPorts`. */
   reservedPorts: shortList(integer(1, 65_535)),
   /** The other boxes on this box's network. Each gets a route. */
-  others: shortList(BOX_PLACE),
+  others: shortList(PEER),
+  /** If true, the box neither sends nor accepts pod traffic in plain text. */
+  isEncryptionRequired: v.optional(v.boolean(), false),
 });
 export type BoxSpec = Parsed<typeof BOX_SPEC>;
 

@@ -45,6 +45,8 @@ export interface HostVerbs {
 }
 
 export interface HostResults {
+  /** The reason why the box cannot use WireGuard, or null. */
+  readonly apply: string | null;
   readonly "list-volumes": { readonly copies: readonly string[]; readonly roomBytes: number };
   readonly "back-up-volumes": { readonly takenMs: number; readonly pausedMs: number };
   readonly "count-restarts": readonly Restarts[];

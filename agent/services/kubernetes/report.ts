@@ -19,10 +19,12 @@ export interface BoxState {
   readonly roomBytes: number;
   /** The first few copies of volumes that the box has, and that no PersistentVolume refers to. */
   readonly setAside: readonly string[];
+  /** `in use` if the box encrypts its pod traffic to all others; see `PodEncryption`. Null until the box has tried to set up WireGuard. */
+  readonly wireGuard: "missing" | "ready" | "in use" | null;
   readonly problems: readonly Problem[];
 }
 
-export interface BoxReport extends Omit<BoxState, "problems" | "roomBytes" | "setAside"> {
+export interface BoxReport extends Omit<BoxState, "problems" | "roomBytes" | "setAside" | "wireGuard"> {
   readonly nodeId: string;
   /** The name of the box's Kubernetes Node. */
   readonly name: string;

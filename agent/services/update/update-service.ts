@@ -30,6 +30,11 @@ export class UpdateService implements Service {
       options.scope.spawn(import("./restarts.ts").then(({ verifyTrial }) => verifyTrial(options)));
   }
 
+  /** Null until the site's state is known. */
+  get hasTurn(): boolean | null {
+    return this.#records.all?.size === 0 ? false : (this.#updater?.hasTurn ?? null);
+  }
+
   /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
   get isCordoned(): boolean | null {
     return this.#records.all?.size === 0 ? false : (this.#updater?.isCordoned ?? null);

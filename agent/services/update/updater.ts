@@ -147,6 +147,12 @@ export class Updater {
     scope.every(TICK_MS, () => this.#tendTurn());
   }
 
+  /** Null until the site's state is known. */
+  get hasTurn(): boolean | null {
+    const turn = this.#goal?.state.turn;
+    return turn === undefined ? null : turn?.nodeId === this.#options.nodeId;
+  }
+
   /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
   get isCordoned(): boolean | null {
     const turn = this.#goal?.state.turn;

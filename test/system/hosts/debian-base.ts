@@ -10,12 +10,14 @@ export const CACHE = "/var/cache/trivet-test";
 const PACKAGES = ["systemd", "systemd-sysv", "dbus", "iproute2"];
 const AGENT_NEEDS = ["ca-certificates", "openssl", "restic", "dpkg-repack", "iputils-arping"];
 /** The packages that trivet and trivet-node need, and those that trivet-kubernetes needs. */
-export const TRIVET_NEEDS = [...AGENT_NEEDS, "libatomic1"];
+export const TRIVET_NEEDS = [...AGENT_NEEDS, "libatomic1", "wireguard-tools"];
 export const KUBERNETES_NEEDS = ["containernetworking-plugins", "catatonit", "iptables", "kmod", "nftables"];
+/** These hosts share this machine's kernel, which may have no WireGuard. */
+const WIREGUARD_GO = "wireguard-go";
 const MORE_PACKAGES = {
   // These three have the dependencies preinstalled, because the hosts cannot reach a mirror.
   trixie: TRIVET_NEEDS,
-  "trixie+kubernetes": [...TRIVET_NEEDS, ...KUBERNETES_NEEDS, "procps"],
+  "trixie+kubernetes": [...TRIVET_NEEDS, ...KUBERNETES_NEEDS, WIREGUARD_GO, "procps"],
   // What a box with Trivet 0.1.0 has.
   "trixie+nodejs": ["nodejs", ...AGENT_NEEDS],
   "trixie+cloud-init": ["cloud-init", "netplan.io"],

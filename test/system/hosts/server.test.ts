@@ -181,7 +181,7 @@ t.test("a server that fe4f2127 has set up is upgraded as docs/fleet-server.md sa
       "find /var/lib/trivet-backups/ /var/lib/trivet-registry/ -type f ! -path '*/locks/*' ! -path '*/.*'",
     );
 
-  await office.download(...SERVER_PACKAGES, "libatomic1");
+  await office.download(...SERVER_PACKAGES, "libatomic1", "wireguard-tools");
   await unpackAtDesk(pathOf(RELEASED_DEB));
   await sh(office, "useradd --create-home ana");
   await atDesk(`trivet fleet init shop --host ${office.place.address}; trivet site create 0421 --boxes 1`);

@@ -83,11 +83,34 @@ t.test("the borders of a site", async (t) => {
       two.address,
       "a box may send from any of its addresses",
     );
+    await onLan(`ip route replace 192.0.2.0/24 via ${two.address}`);
+    await t.resolves(onLan("busybox nc -w 10 192.0.2.2 8883 -e true"));
+    await t.rejects(onLan(`busybox nc -w 3 192.0.2.2 ${NODE_PORT} -e true`), "but has no node ports there");
     await two.run(["ip", "address", "delete", "192.0.2.2/32", "dev", "eth0"]);
 
     await two.run(["ip", "address", "add", "10.42.0.2/32", "dev", "eth0"]);
     await t.resolves(onLan("busybox nc -w 10 10.42.0.2 8883 -e true"), "an overlapping LAN locks nobody out");
     await two.run(["ip", "address", "delete", "10.42.0.2/32", "dev", "eth0"]);
+  });
+
+  await t.test("a box does not route between its networks", async (t) => {
+    const [program = "", ...args] = stranger.enter;
+    await two.run(
+      ["sh", "-e"],
+      `ip netns add terminal
+      ip link add payments up type veth peer name eth0 netns terminal
+      ip address add 198.51.100.1/24 dev payments
+      ip -n terminal address add 198.51.100.2/24 dev eth0
+      ip -n terminal link set eth0 up
+      ip -n terminal route add default via 198.51.100.1`,
+    );
+    const ping = "busybox ping -c 1 -W 3 198.51.100.2";
+    await t.resolves(one.kubectl(`exec far -- ${ping}`), "its pods reach the other network");
+    const script = `ip route replace 198.51.100.0/24 via ${two.address}; ${ping}`;
+    await t.rejects(promisify(execFile)(program, [...args, "sh", "-ec", script]), {
+      stdout: /100% packet loss/,
+    });
+    await two.run(["sh", "-ec", "ip link delete payments; ip netns delete terminal"]);
   });
 
   await t.test("a load balancer admits only its source ranges", async (t) => {

@@ -62,6 +62,7 @@ export class Shop {
   /** Creates a box for each name. All boxes are off at first. The network has their hosts, then `spareHosts`, then the customer's. */
   static async open(names: readonly string[], spareHosts = 0): Promise<Shop> {
     needPrograms("kubelet", "coredns", "containerd", "runc", "catatonit", "iptables", "arping", "busybox");
+    needPrograms("wg", "wireguard-go");
     const directory = await mkdtemp(join(tmpdir(), "trivet-shop-"));
     const network = await VirtualNetwork.create(names.length + spareHosts + 1, "10.77.0");
     const customer = await Customer.open(network.hosts.at(-1) as VirtualHost, join(directory, "customer"));
@@ -103,6 +104,8 @@ export class Box {
   readonly directory: string;
   /** A shell script that runs in the box at each boot, before the agent. The agent's command is in `"$@"`. */
   bootScript = "";
+  /** The build that the box runs from its next boot. */
+  bundle = BUNDLE;
   readonly #key: string;
   readonly #network: VirtualNetwork;
   readonly #nth: number;
@@ -145,7 +148,7 @@ export class Box {
       ...[
         process.execPath,
         AS_SERVICE.NODE_OPTIONS,
-        BUNDLE,
+        this.bundle,
         "agent",
         ...(flags.includes("--kubernetes") ? [] : ["--kubernetes", "on"]),
         ...(flags.includes("--token-file") ? [] : ["--key", this.#key]),
@@ -154,7 +157,7 @@ export class Box {
     ];
     const loop = `while :; do until MALLOC_ARENA_MAX=${AS_SERVICE.MALLOC_ARENA_MAX} "$@" 2>> /var/log/trivet.log; do sleep 2; done; rm /run/again || sleep infinity; done`;
     const [program = "", ...args] = [
-      ...bootCommand(this, BUNDLE),
+      ...bootCommand(this, this.bundle),
       "sh",
       "-c",
       `${this.bootScript}\n${loop}`.trimStart(),
@@ -200,7 +203,7 @@ export class Box {
   }
 
   trivet(...args: readonly string[]): Promise<string> {
-    return this.run([process.execPath, BUNDLE, ...args]);
+    return this.run([process.execPath, this.bundle, ...args]);
   }
 
   /** Like `trivet kubectl`, but without starting Node. `words` is split at spaces, and `more` is not. */

@@ -157,6 +157,11 @@ export class VirtualNetwork {
     );
   }
 
+  /** The command prefix that runs a program on the network's switch, whose interface is `bridge`. */
+  get enterSwitch(): readonly string[] {
+    return enter(this.#bridge);
+  }
+
   /** Adds a bridge port for an emulated machine, which must be started with the command prefix `enter`. */
   async addTap(): Promise<{ readonly tap: string; readonly enter: readonly string[] }> {
     const tap = `tap${++this.#tapCount}`;

@@ -48,8 +48,8 @@ t.test("a fleet upgrades from 0.1.0", async (t) => {
   const kiosk = new SystemdSite("0002", [lone]);
   t.teardown(() => Promise.all([shop.end(), kiosk.end()]));
 
-  // Node 26 needs this package, which a real box gets from its mirror.
-  for (const host of [lone, ...three]) await host.download("libatomic1");
+  // A real box gets these dependencies from its mirror.
+  for (const host of [lone, ...three]) await host.download("libatomic1", "wireguard-tools");
   await sh(lone, "apt-get purge --yes nodejs");
   await shop.install(office, [pathOf(RELEASED_DEB)]);
   await kiosk.install(office, [pathOf(RELEASED_DEB), node24]);

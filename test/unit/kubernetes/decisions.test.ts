@@ -210,7 +210,7 @@ t.test("assessKubernetes() says which pods wait for which box", async (t) => {
       ],
     },
   );
-  for (const announced of [null, 7, { running: 1, pods: "x", problems: {} }])
+  for (const announced of [null, 7, { running: 1, pods: "x", wireGuard: 2, problems: {} }])
     t.strictSame(parseBoxState(announced), NOTHING_RUNS);
 });
 
@@ -265,7 +265,8 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
       runsControllers: true,
       restores: 0,
       siteAddress: "192.168.1.50",
-      others: [place],
+      others: [{ ...place, isEncrypted: true, isStalled: false }],
+      isEncryptionRequired: true,
     },
     ranges: { pods: "172.20.0.0/16", services: "10.96.0.0/12" },
     reservedPorts: [22],

@@ -6,6 +6,7 @@ import {
   lenientObject,
   list,
   literal,
+  nullable,
   text,
   uint,
 } from "../../../platform/encoding/codec.ts";
@@ -34,6 +35,7 @@ export const NOTHING_RUNS: BoxState = {
   pods: 0,
   roomBytes: 0,
   setAside: [],
+  wireGuard: null,
   problems: [],
 };
 
@@ -53,6 +55,7 @@ const BOX_STATE = lenientObject<BoxState>(
     pods: uint,
     roomBytes: uint,
     setAside: list(text),
+    wireGuard: nullable(literal(["missing", "ready", "in use"])),
     problems: PROBLEM_LIST,
   },
   NOTHING_RUNS,
@@ -60,7 +63,10 @@ const BOX_STATE = lenientObject<BoxState>(
 
 /** Reads the `kubernetes` part of another agent's presence. It never throws. */
 export function parseBoxState(announced: unknown): BoxState {
-  return announced === undefined ? { ...NOTHING_RUNS, problems: [NO_KUBERNETES] } : BOX_STATE.read(announced);
+  if (announced === undefined) return { ...NOTHING_RUNS, problems: [NO_KUBERNETES] };
+  const state = BOX_STATE.read(announced);
+  const isTooOld = announced instanceof Object && !("wireGuard" in announced);
+  return isTooOld ? { ...state, wireGuard: "missing" } : state;
 }
 
 /** Returns the sorted node ids of the boxes whose API server is ready. */
@@ -99,7 +105,7 @@ export function assessKubernetes(
   const boxes = Object.entries(roster.boxes)
     .map(([nodeId, { name, address }]): BoxReport => {
       const state = states.get(nodeId);
-      const { problems: _, roomBytes: _room, setAside: _copies, ...running } = state ?? NOTHING_RUNS;
+      const { version, running, addons, hasControllers, isReady, pods } = state ?? NOTHING_RUNS;
       const claims = volumes.flatMap((each) => (each.nodeId === nodeId && each.claim) || []).sort();
       const outage = takeovers.outageOf(nodeId);
       const out = outage && `${outage.mark.reason}.${describeMoves(outage)}`;
@@ -108,7 +114,12 @@ export function assessKubernetes(
         name,
         address,
         isUp: state !== undefined,
-        ...running,
+        version,
+        running,
+        addons,
+        hasControllers,
+        isReady,
+        pods,
         out,
         volumes: claims,
       };

@@ -49,6 +49,7 @@ import { findListeningPorts } from "./listening-ports.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { MetricsExport, type MetricsSources } from "./metrics-export.ts";
 import { deletePods, drain } from "./move-pods.ts";
+import { canEncrypt, findUnencrypted, PodEncryption } from "./pod-encryption.ts";
 import { findIgnoredRanges, findOverlaps, wantedRanges } from "./ranges.ts";
 import { reconcileCluster, SQL_NAMES } from "./reconcile-cluster.ts";
 import { type LoopContext, Reconciler } from "./reconciler.ts";
@@ -90,6 +91,8 @@ interface KubernetesBoxOptions extends Context, MetricsSources {
   readonly announceName: (name: string) => void;
   /** True while an update keeps pods off this box, and null until that is known. */
   readonly isCordoned: () => boolean | null;
+  /** True while this box installs or verifies an update, and null until that is known. */
+  readonly isUpdating: () => boolean | null;
   /** Returns null while the site has no repository. */
   readonly backups: () => BackupStore | null;
 }
@@ -135,6 +138,7 @@ export class KubernetesBox implements Service {
   readonly #images: ImageShare;
   readonly #metrics: MetricsExport;
   readonly #kubeconfigs: KubeconfigCheck;
+  readonly #encryption: PodEncryption;
   readonly #volumes: Volumes;
   readonly #rounds: Task;
   /** The bridge addresses that have an SQL listener. Old listeners are never closed, but the address changes only if the box rejoins. */
@@ -185,6 +189,7 @@ export class KubernetesBox implements Service {
     this.#images = new ImageShare(loop);
     this.#metrics = new MetricsExport(loop);
     this.#kubeconfigs = new KubeconfigCheck(loop);
+    this.#encryption = new PodEncryption(loop);
     scope.defer(options.bus.onPeer(onChange));
     scope.defer(() => this.#local?.client.close());
     onChange();
@@ -203,6 +208,7 @@ export class KubernetesBox implements Service {
     return [
       ...this.#assess().problems,
       ...findIgnoredRanges(roster, wantedRanges(this.#options.settings)),
+      ...findUnencrypted(roster, this.#states),
       ...findMixedVersions(Object.values(roster.boxes)),
       ...(this.#local?.addons.disabled ?? []),
       // The backups in a repository hold the recovery key.
@@ -409,6 +415,7 @@ export class KubernetesBox implements Service {
       ...this.#overlaps,
       ...this.#skew,
       ...hostNetwork.problems(this.#others(roster, this.#states)),
+      ...this.#encryption.problems,
       ...reconciler.problems.map((text) => unhealthy(text)),
       ...state.problems,
       ...this.#images.problems,
@@ -416,10 +423,13 @@ export class KubernetesBox implements Service {
     const shown = problems
       .slice(0, PROBLEMS_MAX)
       .map((problem) => ({ ...problem, text: problem.text.slice(0, PROBLEM_LENGTH_MAX) }));
-    this.#state = { ...state, ...this.#volumes.presence, problems: shown };
+    this.#state = { ...state, ...this.#volumes.presence, wireGuard: this.#encryption.state, problems: shown };
     this.#logControllers();
     const isSteady =
-      this.#local?.isSteady === true && !reconciler.hasFailures && !failover.takeovers.isWaiting;
+      this.#local?.isSteady === true &&
+      this.#encryption.isSteady &&
+      !reconciler.hasFailures &&
+      !failover.takeovers.isWaiting;
     return isSteady ? STEADY_MS : BUSY_MS;
   }
 
@@ -508,6 +518,8 @@ export class KubernetesBox implements Service {
     const { kubernetesDatastore: external, etcdSocket } = settings;
     const datastore = external.length > 0 ? external : [`unix://${etcdSocket ?? ETCD_SOCKET}`];
     const addons = this.#addons;
+    const site = { roster, states: this.#states };
+    const neighbours = this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address));
     const spec: BoxSpec = {
       ...installation,
       datastore,
@@ -523,12 +535,16 @@ export class KubernetesBox implements Service {
       reservedPorts: reservedPorts(Object.values(roster.boxes)),
       runsControllers,
       restores: this.#restores,
-      others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
+      others: neighbours.map((box) => this.#encryption.toPeer(box, site)),
+      isEncryptionRequired: roster.isEncryptionRequired === true,
     };
     reconciler.ensure("check kubeconfigs", spec.certificates, () => this.#kubeconfigs.serve(spec));
     const isRouted = spec.others.every((box) => hostNetwork.hasRouteTo(spec.ranges, box));
     const repeatMs = isRouted ? REAPPLY_MS : REROUTE_MS;
-    const applied = reconciler.ensure("start Kubernetes", spec, () => callHost("apply", spec), repeatMs);
+    const apply = async (): Promise<void> =>
+      this.#encryption.noteApplied(spec, await callHost("apply", spec));
+    const applied = reconciler.ensure("start Kubernetes", spec, apply, repeatMs);
+    this.#encryption.reconcile(site, this.client);
     const hasControllers = runsControllers || (this.#state.hasControllers && applied !== "done");
     // Create the `LocalNode` only after the spec has been applied, or it would talk to the old programs.
     if (applied !== "running") this.#local ??= this.#install(installation);
@@ -536,7 +552,7 @@ export class KubernetesBox implements Service {
     if (local === null) return hasControllers;
     const own = failover.takeovers.outageOf(nodeId)?.mark;
     const lease = own?.isSilent === false ? "withheld" : !own && failover.lease.isHeld ? "held" : "lapsed";
-    local.reconcile(runsControllers, lease);
+    local.reconcile(runsControllers, lease, canEncrypt(this.#state));
     const isCordoned = this.#leave === "draining" || this.#options.isCordoned();
     if (this.#leave !== "leaving" && isCordoned !== null) local.reconcileNode(settings.labels, isCordoned);
     if (local.isServing) local.addons.reconcile(addons, spec.addons);

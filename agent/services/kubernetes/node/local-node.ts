@@ -19,12 +19,14 @@ import { KubeClient, KubeMirror } from "./kube-client.ts";
 import {
   activePodsSelector,
   claimsOf,
+  hasTaint,
   isExclusive,
   isMovable,
   isTaintedOut,
   type Pod,
   setTaints,
   type TaintedNode,
+  UNENCRYPTED,
 } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";
 import { BOX_LABEL, LocalPath } from "./volumes/local-path.ts";
@@ -182,7 +184,10 @@ export class LocalNode {
     await this.client.request("GET", fresh);
   }
 
-  stateWith(hasControllers: boolean, sendsMetrics: boolean): Omit<BoxState, "roomBytes" | "setAside"> {
+  stateWith(
+    hasControllers: boolean,
+    sendsMetrics: boolean,
+  ): Omit<BoxState, "roomBytes" | "setAside" | "wireGuard"> {
     const isNodeReady = this.#unreadyReason === null;
     const running = PROGRAMS.filter((name) => {
       if (this.#crashLoops.has(name)) return false;
@@ -214,7 +219,7 @@ export class LocalNode {
    * Checks the programs and the disk, and reconciles this box's volumes and taints. `lease` is the state of the box's failover lease. If it
    * is `lapsed`, the kubelet is not expected to run. If it is `withheld`, this box has marked itself as out of service.
    */
-  reconcile(hasControllers: boolean, lease: "held" | "lapsed" | "withheld"): void {
+  reconcile(hasControllers: boolean, lease: "held" | "lapsed" | "withheld", canEncrypt: boolean): void {
     const { reconciler, clock } = this.#options;
     const names = expectedPrograms(hasControllers);
     const check = (): Promise<void> => this.#health.check(names, clock.nowMs());
@@ -232,7 +237,8 @@ export class LocalNode {
     if (lease === "lapsed" || !this.isServing) this.#dueMs = clock.nowMs() + START_MS;
     else if (isWell) this.#dueMs = clock.nowMs() + HUNG_MS;
     const [node] = this.#nodes.all;
-    if (node && isTaintedOut(node) && isWell && lease === "held")
+    const mayRunPods = isWell && lease === "held" && node && (canEncrypt || !hasTaint(node, UNENCRYPTED));
+    if (mayRunPods && isTaintedOut(node))
       reconciler.ensure("remove the Kubernetes node's taints", node.metadata.resourceVersion, () =>
         setTaints(this.client, node, []),
       );

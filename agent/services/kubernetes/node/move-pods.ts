@@ -71,12 +71,14 @@ interface Taint {
   readonly effect: string;
 }
 
-const OUT: Taint = { key: "trivet/out", value: "true", effect: "NoSchedule" };
+export const OUT: Taint = { key: "trivet/out", value: "true", effect: "NoSchedule" };
 const OUT_OF_SERVICE: Taint = {
   key: "node.kubernetes.io/out-of-service",
   value: "nodeshutdown",
   effect: "NoExecute",
 };
+/** See `PodEncryption`. */
+export const UNENCRYPTED: Taint = { key: "trivet/unencrypted", value: "true", effect: "NoExecute" };
 const EXCLUSIVE = "trivet/exclusive";
 /**
  * These controllers replace a pod without waiting for it to end, so their pods are not exclusive by default. Other controllers, such as
@@ -135,8 +137,12 @@ export function isReplaceable(pod: Pod): boolean {
 }
 
 /** True if the Node has Trivet's own taint, which means that its box was marked as out. */
-export function isTaintedOut({ spec }: TaintedNode): boolean {
-  return spec.taints?.some(({ key }) => key === OUT.key) === true;
+export function isTaintedOut(node: TaintedNode): boolean {
+  return hasTaint(node, OUT);
+}
+
+export function hasTaint({ spec }: TaintedNode, taint: Taint): boolean {
+  return spec.taints?.some(({ key }) => key === taint.key) === true;
 }
 
 /** Replaces Trivet's taints with `ours`. Rejects with `conflict` if the Node has changed since it was read. */
@@ -145,7 +151,8 @@ export function setTaints(
   { metadata, spec }: TaintedNode,
   ours: readonly Taint[],
 ): Promise<void> {
-  const others = (spec.taints ?? []).filter(({ key }) => key !== OUT.key && key !== OUT_OF_SERVICE.key);
+  const ourKeys = [OUT.key, OUT_OF_SERVICE.key, UNENCRYPTED.key];
+  const others = (spec.taints ?? []).filter(({ key }) => !ourKeys.includes(key));
   return client.patch(`/api/v1/nodes/${metadata.name}`, {
     metadata: { resourceVersion: metadata.resourceVersion },
     spec: { taints: [...others, ...ours] },

@@ -330,7 +330,7 @@ const TEAM_POLICY = policy(
 );
 
 /** Returns an admission policy for the requests that match `rule`, and the binding that enforces it. */
-function policy(name: string, rule: object, spec: object, scope: object = {}): readonly Manifest[] {
+export function policy(name: string, rule: object, spec: object, scope: object = {}): readonly Manifest[] {
   const apiVersion = "admissionregistration.k8s.io/v1";
   const matchConstraints = { resourceRules: [{ apiVersions: ["v1"], ...rule }], ...scope };
   return [

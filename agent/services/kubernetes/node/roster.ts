@@ -24,6 +24,8 @@ export interface Roster {
   /** The choices of `trivet addon`: true for an add-on that was enabled, and false for one that was disabled. */
   readonly addons: Readonly<Record<string, boolean>>;
   readonly secretKeys: readonly StoredKey[];
+  /** Set for good once all boxes have encrypted their pod traffic; see `PodEncryption`. */
+  readonly isEncryptionRequired?: true;
 }
 
 /** A key that encrypts Kubernetes Secrets; see `SecretKeys`. */
