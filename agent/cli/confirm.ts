@@ -50,11 +50,13 @@ export const LOCKED_OUT = `A new cluster key also brings a new CA. That locks ou
 - devices that pin the MQTT broker's key, until they pin the new one`;
 
 /** Tells the user whom a new cluster key will lock out, and then calls `confirm`. */
-export async function confirmNewKey(apis: readonly ApiAddress[], args: ParsedArguments): Promise<void> {
+export async function confirmNewKey(
+  apis: readonly ApiAddress[],
+  args: ParsedArguments,
+  tokens = "Access tokens and grants keep working.",
+): Promise<void> {
   printNote(LOCKED_OUT);
-  printNote(
-    "Access tokens and grants keep working. A member that is switched off gets the new key when it returns.",
-  );
+  printNote(`${tokens} A member that is switched off gets the new key when it returns.`);
   await confirm("The cluster key will change.", apis, args);
 }
 

@@ -191,6 +191,8 @@ export const PUBLIC_ERRORS = {
   "foreign-origin": refused(403),
   /** An access token with this name already exists. Revoke it first, or choose another name. */
   "name-taken": refused(409),
+  /** Other access tokens were made with the one to revoke. Adopt those that must stay, and pass `cascade`. */
+  "token-has-descendants": refused(409),
   /** The node was started without a cluster key, so it runs alone and cannot admit other boxes. */
   "no-cluster-key": refused(409),
   /** The request needs an access token and has none. `trivet token create` makes one. */

@@ -103,6 +103,8 @@ const FOLDERS = {
       "core/store/sql/sql-shape.ts",
       "core/store/sql/sql-tokens.ts",
       ...["core/security/access-tokens.ts", "core/security/keys/operator-token.ts"],
+      "core/security/stolen-tokens.ts",
+      "core/security/token-lineage.ts",
       ...[
         "core/config/duration.ts",
         "core/tls",
@@ -177,6 +179,7 @@ const FOLDERS = {
         "core/bus/mqtt-frames.ts",
         "core/tls",
         "core/security/access-tokens.ts",
+        "core/security/stolen-tokens.ts",
         "core/store/data/published.ts",
         "core/store/data/row-change.ts",
         "core/store/sql/sql-tokens.ts",

@@ -153,6 +153,19 @@ const IF_STOLEN = [
   "In a fleet, that includes the site's key and broker password. To replace them, run `trivet site rekey SITE --stolen BOX --since TIME` in the fleet's directory.",
 ].join("\n");
 
+const TOKENS_IF_STOLEN =
+  "Admin tokens are revoked, except for one that you use now. Apps get new tokens. Other tokens and grants keep working.";
+
+/** An earlier release revokes no tokens, and says nothing about them. */
+function describeTokens({ tokens }: { tokens?: Record<"revoked" | "kept", readonly string[]> }): string {
+  const { revoked = [], kept = [] } = tokens ?? {};
+  const advice = "Replace any that you do not know, or that was in a Kubernetes Secret or a file on the box.";
+  return [
+    revoked.length > 0 ? `\nRevoked the admin tokens: ${revoked.join(", ")}.` : "",
+    kept.length > 0 ? `\nThese tokens stay valid: ${kept.join(", ")}. ${advice}` : "",
+  ].join("");
+}
+
 const IF_KEPT =
   "Its card still has the cluster key, so destroy the card.\nIf you cannot find the box, treat it as stolen: run `trivet key rotate`, or in a fleet, `trivet site rekey SITE --stolen BOX --since TIME`.";
 
@@ -163,7 +176,7 @@ const remove: Command = {
   flags: [
     {
       name: "stolen",
-      doc: "also replace the cluster key and the CA; for a box that is stolen, lost or compromised, even if it is still running",
+      doc: "also replace the cluster key and the CA, and revoke the admin tokens; for a box that is stolen, lost or compromised, even if it is still running",
     },
     {
       name: "force",
@@ -178,12 +191,14 @@ const remove: Command = {
   async run(args) {
     const [node, isStolen] = [args.operand, args.has("stolen")];
     const apis = apisForAdmin(args, await resolveClusterApis(args));
-    if (isStolen) await confirmNewKey(apis, args);
+    if (isStolen) await confirmNewKey(apis, args, TOKENS_IF_STOLEN);
     const response = await callAgent(
       apis,
       `/cluster/remove?node=${encodeURIComponent(node)}${isStolen ? "&stolen" : ""}${args.has("force") ? "&force" : ""}`,
     );
-    const advice = isStolen ? `${await followNewKey(args)}\n${IF_STOLEN}` : `\n${IF_KEPT}`;
+    const advice = isStolen
+      ? `${await followNewKey(args)}${describeTokens(response)}\n${IF_STOLEN}`
+      : `\n${IF_KEPT}`;
     const { id, name } = Object(response["removed"]);
     const removed = `${name || node} (${String(id).slice(0, 8)})`;
     const text = `Removed ${removed} from the cluster. If it comes back, the others ignore it.${advice}`;

@@ -18,6 +18,8 @@ import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 /** A join token has no name of its own. This many digits of its id serve as one. */
 const NAME_DIGITS = 8;
 const COLUMNS = ["NAME", "ROLE", "EXPIRES", "MAKER"];
+const IF_ADMIN =
+  "It could fetch the cluster key. If you distrust its holder, check `trivet node list`, and run `trivet key rotate`.";
 
 const JOIN_TTL = durationFlag({ name: "ttl", doc: "", default: "1h", maxMs: 30 * UNIT_MS.d });
 const ACCESS_TTL = durationFlag({ name: "ttl", doc: "", default: "90d", maxMs: 3_650 * UNIT_MS.d });
@@ -49,7 +51,7 @@ export function tokenCommand(addToDocument: (args: ParsedArguments) => Promise<v
   return {
     name: "token",
     summary: "manage the tokens that let in people, programs, devices and new nodes",
-    subcommands: [createCommand(addToDocument), list, revoke],
+    subcommands: [createCommand(addToDocument), list, revoke, adopt],
   };
 }
 
@@ -129,18 +131,44 @@ const revoke: Command = {
   name: "revoke",
   summary: "revoke an access token or a join token",
   operands: "NAME",
-  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  flags: [
+    { name: "cascade", doc: "go ahead although access tokens were made with this one, and revoke those too" },
+    JSON_FLAG,
+    DATA_FLAG,
+    API_FLAG,
+  ],
   examples: {
     "trivet token revoke till-3": "locks out every client that uses this token",
     "trivet token revoke 1f0c9a42": "revokes the join token that trivet token list shows under this name",
   },
   async run(args) {
     const name = args.operand;
-    const { join } = await fetchTokens(args);
+    const { access, join } = await fetchTokens(args);
     const isJoin = name.length >= NAME_DIGITS && join.some(({ id }) => id.startsWith(name));
     const path = `/cluster/${isJoin ? "tokens" : "access"}/${encodeURIComponent(name)}`;
-    const response = await callAgent(apisForAdmin(args), path, "DELETE");
-    printResult(args, response, `Revoked the ${isJoin ? "join" : "access"} token ${name}.`);
+    const query = !isJoin && args.has("cascade") ? "?cascade" : "";
+    const response = await callAgent(apisForAdmin(args), path + query, "DELETE");
+    const { descendants = [] }: { descendants?: readonly string[] } = response;
+    const isAdmin = access.some((token) => token.name === name && token.role === "admin" && !token.topics);
+    printResult(args, response, [
+      `Revoked the ${isJoin ? "join" : "access"} token ${name}.`,
+      ...(descendants.length > 0 ? [`Also revoked the tokens made with it: ${descendants.join(", ")}.`] : []),
+      ...(isAdmin ? [IF_ADMIN] : []),
+    ]);
+  },
+};
+
+const adopt: Command = {
+  name: "adopt",
+  summary: "become the maker of access tokens, so that they stay when their former maker is revoked",
+  operands: "NAME,...",
+  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: { "trivet token adopt till-1,till-2": "the tills keep their tokens, and notice nothing" },
+  async run(args) {
+    const adopted = args.operand.split(",");
+    for (const name of adopted)
+      await callAgent(apisForAdmin(args), `/cluster/adopt?${new URLSearchParams({ name })}`);
+    printResult(args, { adopted }, `You are now the maker of ${adopted.join(", ")}.`);
   },
 };
 

@@ -32,6 +32,17 @@ export interface Maker {
 
 export const MAKER = object<Maker>({ who: text, grant: optional(text) });
 
+/** Returns the name of the maker's token, if the maker has used one. */
+export function tokenNameOf(maker: Maker | undefined): string | undefined {
+  return /^token:(.+)/.exec(maker?.who ?? "")?.[1];
+}
+
+/** Returns the writes that fail if the maker's token has been revoked. The node that has admitted the request may not know that yet. */
+export function requireMaker(maker: Maker | undefined): readonly ObjectWrite[] {
+  const name = tokenNameOf(maker);
+  return name === undefined ? [] : [{ kind: "require", key: objectKey(name), revision: "any" }];
+}
+
 /** The stored form of a token. It does not contain the secret. */
 export interface RecordedAccess {
   readonly name: string;
@@ -62,7 +73,7 @@ export interface NewAccess extends Pick<RecordedAccess, "name" | "role" | "topic
 
 /** The role is not validated, since a later release may add roles. See `includesRole`. */
 const ACCESS_BODY = json(
-  object({
+  object<Omit<RecordedAccess, "name">>({
     role: text as Codec<TokenRole>,
     hash: text,
     topics: optional(list(text)),
@@ -110,6 +121,18 @@ export class AccessTokens {
   get revision(): number | null {
     const { all } = this.#mirror;
     return all && Math.max(0, ...Array.from(all.values(), ({ revision }) => revision));
+  }
+
+  get expired(): readonly StoredAccess[] {
+    return [...(this.#mirror.all?.values() ?? [])].filter(
+      ({ expiresMs = Infinity }) => expiresMs <= this.#wallMs,
+    );
+  }
+
+  /** The ids of the grants with which the valid tokens were made. */
+  get grants(): readonly string[] {
+    const valid = [...(this.#mirror.all?.values() ?? [])].filter((token) => this.#isValid(token));
+    return [...new Set(valid.flatMap(({ maker }) => maker?.grant ?? []))].sort();
   }
 
   /** The tokens that the fleet's documents define. */
@@ -175,12 +198,16 @@ export class AccessTokens {
     this.#listeners.push(listener);
   }
 
-  /** Resolves with true if `token` is the stored token of that name and role. Unlike `find`, it sees a token that was just written. */
+  /**
+   * Resolves with true if `token` is the stored token of that name and role, and is not going to expire. Unlike `find`, it sees a token that
+   * was just written.
+   */
   async isCurrent({ name, role }: Pick<RecordedAccess, "name" | "role">, token: string): Promise<boolean> {
     const options = { level: "linearizable", timeoutMs: TIMEOUT_MS } as const;
     const { object } = await this.#options.objects.get(objectKey(name), options);
     const record = object && readAccess(object);
-    return record?.role === role && !record.topics && isSameSecret(record.hash, hashAccessToken(token));
+    if (record?.role !== role || record.topics || record.expiresMs !== undefined) return false;
+    return isSameSecret(record.hash, hashAccessToken(token));
   }
 
   async list(): Promise<readonly StoredAccess[]> {
@@ -233,8 +260,17 @@ export class AccessTokens {
       "name-taken",
       `An access token named ${name} already exists. Revoke it first.`,
     );
-    await this.#write({ kind: "put", key: objectKey(name), body, revision }, taken);
+    // A token that has just been revoked must not leave a descendant behind.
+    await this.#write([{ kind: "put", key: objectKey(name), body, revision }, ...requireMaker(maker)], taken);
     return token;
+  }
+
+  /** Changes a token from `list`, and keeps its secret. Rejects with `busy` if it has changed meanwhile, or with a write error. */
+  async amend(token: StoredAccess, changes: Pick<RecordedAccess, "maker" | "expiresMs">): Promise<void> {
+    const { name, revision } = token;
+    const body = ACCESS_BODY.encode({ ...token, ...changes });
+    const changed = new TrivetError("busy", `The token ${name} has just changed. Try again.`);
+    await this.#write([{ kind: "put", key: objectKey(name), body, revision }], changed);
   }
 
   /** Rejects with `unknown-token` or a write error. */
@@ -245,7 +281,7 @@ export class AccessTokens {
         ? `The fleet's documents define the token ${name}. To revoke it, publish them without it.`
         : `There is no access token named ${JSON.stringify(name)}.`,
     );
-    await this.#write({ kind: "delete", key: objectKey(name), revision: "any" }, unknown);
+    await this.#write([{ kind: "delete", key: objectKey(name), revision: "any" }], unknown);
   }
 
   #isValid({ expiresMs = Infinity, maker }: RecordedAccess): boolean {
@@ -268,9 +304,9 @@ export class AccessTokens {
     for (const listener of this.#listeners) listener();
   }
 
-  async #write(write: ObjectWrite, conflict: TrivetError): Promise<void> {
+  async #write(writes: readonly ObjectWrite[], conflict: TrivetError): Promise<void> {
     try {
-      await this.#options.objects.write([write], { timeoutMs: TIMEOUT_MS });
+      await this.#options.objects.write(writes, { timeoutMs: TIMEOUT_MS });
     } catch (error) {
       throw isTrivetError(error, "conflict") ? conflict : error;
     }

@@ -25,7 +25,11 @@ export const grantCommand: CommandGroup = {
       name: "revoke",
       summary: "revoke all grants of a person, and end that person's tunnels",
       operands: "NAME",
-      flags: [FLEET_KEY, ...BROKER_FLAGS],
+      flags: [
+        { name: "cascade", doc: "go ahead although the person has made access tokens, which then end too" },
+        FLEET_KEY,
+        ...BROKER_FLAGS,
+      ],
       examples: { "trivet grant revoke ana": "exits with 3 if a site has not confirmed the revocation yet" },
       run: exclusively(revoke),
     },

@@ -259,6 +259,7 @@ export async function revoke(args: ParsedArguments): Promise<number> {
     );
   assertServerPresent(known);
   const revoked = known.grants.filter((each) => each.name === name);
+  if (!args.has("cascade")) await assertNoTokens(args, name, revoked);
   await recordAtDesk("grants revoked", { name, grants: revoked.map(({ id }) => id) });
   await writeFleet({
     ...known,
@@ -285,6 +286,31 @@ export async function revoke(args: ParsedArguments): Promise<number> {
   ];
   printResult(args, { revoked: name, unconfirmed }, lines);
   return unconfirmed.length === 0 ? EXIT_CODE.done : EXIT_CODE.degraded;
+}
+
+/** A person's tokens end with her grants, and tills may use them. A site that is offline counts with its last report. */
+async function assertNoTokens(
+  args: ParsedArguments,
+  name: string,
+  grants: readonly IssuedGrant[],
+): Promise<void> {
+  const ids = new Set(
+    grants.filter(({ role, isRevoked }) => role === "admin" && !isRevoked).map(({ id }) => id),
+  );
+  if (ids.size === 0) return;
+  const reports = await withBroker(args, (broker) => broker.reports()).catch((cause: unknown) => {
+    if (!isTrivetError(cause)) throw cause;
+    const advice = `Nothing was changed. To revoke ${name} without a check for tokens that tills may use, add --cascade.`;
+    throw new TrivetError(cause.code, `${cause.message}\n${advice}`, { cause });
+  });
+  const sites = [...reports]
+    .filter(([, { report }]) => report?.tokenMakers?.some((id) => ids.has(id)))
+    .map(([site]) => site);
+  if (sites.length === 0) return;
+  throw new TrivetError(
+    "token-has-descendants",
+    `${name} has made access tokens at ${describeSites(sites)}, which would stop working. Nothing was changed. See them with \`trivet --site SITE token list\`. Keep those that you still need with \`trivet --site SITE token adopt NAME\`, and add --cascade to revoke the others too.`,
+  );
 }
 
 /** An admin can become root on the boxes, and some of what root does is beyond a revocation. */

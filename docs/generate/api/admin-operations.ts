@@ -291,11 +291,24 @@ export const CLUSTER_OPERATIONS: readonly Operation[] = [
       "Removes a node that is permanently lost. It fails with `node-alive` if any box can find that node.",
     parameters: {
       node: NODE,
-      stolen: boolean("Also changes the cluster key. The node may then still be reachable."),
+      stolen: boolean(
+        "Also changes the cluster key, revokes all admin tokens but the caller's, and replaces the apps' tokens. The node may then still be reachable.",
+      ),
       force: boolean("Does not search for the node's box from the other boxes, or at its last address."),
     },
     required: ["node"],
-    response: json(shape("", { removed: shape("The removed node.", NODE_NAME), warning: WARNING })),
+    response: json(
+      shape("", {
+        removed: shape("The removed node.", NODE_NAME),
+        warning: WARNING,
+        tokens: optional(
+          shape("What has become of the access tokens. It is present only with `stolen`.", {
+            revoked: texts("The names of the revoked tokens."),
+            kept: texts("The names of those that stay valid, and may have been on the box."),
+          }),
+        ),
+      }),
+    ),
   },
   {
     route: "GET /cluster/salvage",
@@ -416,9 +429,30 @@ export const KEY_OPERATIONS: readonly Operation[] = [
     route: "DELETE /cluster/access/{name}",
     role: "admin",
     id: "revokeAccessToken",
-    description: "Revokes an access token, and aborts its running requests.",
+    description:
+      "Revokes an access token and the join tokens that were made with it, and aborts its running requests.",
+    parameters: {
+      name: TOKEN_NAME,
+      cascade: boolean(
+        "Also revokes the access tokens that were made with it, directly or not. Without this, the request fails with `token-has-descendants` if there are any.",
+      ),
+    },
+    response: json(
+      shape("", {
+        revoked: TOKEN_NAME,
+        descendants: texts("The names of the other access tokens that were revoked."),
+      }),
+    ),
+  },
+  {
+    route: "POST /cluster/adopt",
+    role: "admin",
+    id: "adoptAccessToken",
+    description:
+      "Makes the caller the maker of an access token, which then stays when its former maker is revoked.",
     parameters: { name: TOKEN_NAME },
-    response: json(shape("", { revoked: TOKEN_NAME })),
+    required: ["name"],
+    response: json(shape("", { adopted: TOKEN_NAME })),
   },
   {
     route: "GET /cluster/tokens",

@@ -81,6 +81,9 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
   tokenRevision: integer(
     "The highest revision of the site's access tokens, or 0. It rises when a token is created.",
   ),
+  tokenMakers: optional(
+    texts("The ids of the grants with which the site's access tokens were made. Absent if there are none."),
+  ),
   health: oneOf("The worst severity among `problems`, as a word.", keysOf(HEALTHS)),
   problems: list(
     "The site's problems, worst first, without their remedies. The list has at most 30 entries.",

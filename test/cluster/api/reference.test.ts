@@ -269,7 +269,8 @@ t.test("keys and tokens", async () => {
   await call("POST /cluster/access?name=fridges&role=writer&topics=fridge/%23&ttl=1h&share=10");
   await call("GET /cluster/access");
   await call("POST /cluster/certificates?name=ana&role=view");
-  await call("DELETE /cluster/access/fridges");
+  await call("POST /cluster/adopt?name=fridges");
+  await call("DELETE /cluster/access/fridges?cascade");
   const { id } = JSON.parse(`${await call("POST /cluster/tokens?uses=2&ttl=1h")}`);
   await call("GET /cluster/tokens");
   await call(`DELETE /cluster/tokens/${id}`);

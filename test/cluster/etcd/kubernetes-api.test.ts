@@ -9,6 +9,7 @@ import { loadAll } from "js-yaml";
 import t from "tap";
 import { markRestore } from "../../../agent/core/datastore/restore-mark.ts";
 import { AccessTokens } from "../../../agent/core/security/access-tokens.ts";
+import { retireAppTokens } from "../../../agent/core/security/stolen-tokens.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import type { AddonContext } from "../../../agent/privileged/addons/addon.ts";
@@ -16,6 +17,7 @@ import { serveMetrics, startMetrics } from "../../../agent/privileged/addons/met
 import { GROUP } from "../../../agent/privileged/addons/metrics-documents.ts";
 import type { Release } from "../../../agent/services/apps/format/release.ts";
 import { AppController } from "../../../agent/services/apps/site/app-controller.ts";
+import { AppObjects } from "../../../agent/services/apps/site/app-objects.ts";
 import { type AppState, changeState } from "../../../agent/services/apps/site/app-state.ts";
 import { Takeovers } from "../../../agent/services/failover/lease.ts";
 import { type Mark, type RecordStore, writeRecords } from "../../../agent/services/failover/records.ts";
@@ -276,6 +278,37 @@ t.test("the add-on metrics does not report that it works before kubectl can find
   });
   await until("it works", DEADLINE_MS, async () => reconcile().isWorking || null);
   t.ok(await isFound());
+});
+
+t.test("after a theft, an app gets a new token, and the pods with the old one restart", async (t) => {
+  const { objects } = (await ServiceTrio.start(t)).get(0);
+  const access = new AccessTokens({ ...context, scope: scopeFor(t), objects, clusterId: () => "one" });
+  const app = new AppObjects({ app: "menu", entry: { namespace: "menu", sinceS: 0 }, admin: client, access });
+  await app.prepareNamespace();
+  const name = "trivet-access-writer";
+  const [secret] = await app.place([{ apiVersion: "v1", kind: "Secret", metadata: { name } }]);
+  if (secret === undefined) throw new Error("The Secret has no place.");
+  const repair = async () => (await app.apply(secret)) as KubeObject & { data?: { token: string } };
+  const create = (pod: string, kind: string, secretName: string) => {
+    const containers = [{ ...CONTAINER, envFrom: [{ secretRef: { name: secretName } }] }];
+    const ownerReferences = [{ apiVersion: "apps/v1", kind, name: "owner", uid: "1" }];
+    return client.create(podOf(pod, { containers }, { namespace: "menu", ownerReferences }));
+  };
+  const listPods = () => namesIn("/api/v1/namespaces/menu/pods");
+  await create("user", "ReplicaSet", name);
+  await create("other", "ReplicaSet", "other");
+  await create("task", "Job", name);
+  const first = await repair();
+  t.equal((await repair()).data?.token, first.data?.token);
+  t.strictSame(await listPods(), ["other", "task", "user"]);
+
+  await retireAppTokens(access, Date.now());
+  t.not((await repair()).data?.token, first.data?.token);
+  t.strictSame(await listPods(), ["other", "task"]);
+
+  await create("user", "ReplicaSet", name);
+  await repair();
+  t.strictSame(await listPods(), ["other", "task", "user"], "they restart only once");
 });
 
 t.test("after a restore, an app runs its upgrade hooks again", async (t) => {

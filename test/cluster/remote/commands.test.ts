@@ -208,11 +208,25 @@ t.test("an operator works at remote sites", async (t) => {
       await office.run("--site 0421 token list"),
       /^first .* grant:di\n.*^second .* token:first\n.* join, .* grant:di$/ms,
     );
-    t.match(await office.try("grant revoke di"), {
+    const till = (await use(second, "token create till --role monitor")).stdout.trim();
+
+    t.match(await office.try("--site 0421 token revoke first"), {
+      code: 1,
+      stderr: /made with first: second, till\. Nothing was changed.*token adopt.*--cascade/s,
+    });
+    const third = (await use(second, "token create third --role admin")).stdout.trim();
+    await use(third, "token create fourth");
+    t.match(await office.try("--site 0421 token revoke third --cascade"), { stdout: /made with it: fourth/ });
+
+    t.match(await office.try("grant revoke di"), { code: 1, stderr: /at 0421.*token adopt.*--cascade/s });
+    t.match(await use(first, "token list"), { code: 0 }, "a refusal changes nothing");
+    await office.run("--site 0421 token adopt till");
+    t.match(await office.try("grant revoke di --cascade"), {
       stdout: /admin kubeconfig.*cannot end these.*cluster key.*SSH key/s,
     });
     await office.until("--site 0421 token list", /^(?!.*(?:first|second|join)).*^plugs .* grant:bo$/ms);
     for (const token of [first, second]) t.match(await use(token, "token list"), { code: 1 });
+    t.match(await use(till, "token list"), { stderr: /this token has the monitor role/ }, "the till goes on");
     t.match(
       await office.read("audit.jsonl"),
       /"user":"bo".*"event":"grant created".*"name":"di","sites":\["0421"\],"role":"admin".*"grants revoked","name":"di"/s,
@@ -231,6 +245,7 @@ t.test("an operator works at remote sites", async (t) => {
       { event: "request refused", who: "grant:ana", what: "POST /cluster/access?name=x&role=reader" },
       { event: "request accepted", what: "POST /cluster/access?name=plugs&role=reader&topics=plug%2F%23" },
       { event: "token revoked", name: "second", maker: "token:first" },
+      { event: "token revoked", name: "fourth", who: "grant:bo" },
     ];
     for (const fields of wanted) {
       const matches = ({ topic, body }: ReturnType<typeof collected>[number]) =>

@@ -11,6 +11,7 @@ import { freePorts } from "../../harness/free-ports.ts";
 import { newKeyFile, operate, untilOneKey } from "../../harness/key-cluster.ts";
 import { plugIn } from "../../harness/plug-in.ts";
 import { problemsIn } from "../../harness/problems.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 const CLUSTER = "removing";
@@ -27,6 +28,8 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
   const { node: removed } = await third.status();
   t.match(removed.broker, /^mqtts:/);
   await operate(first, "token", "create", "--join", "--uses", "9");
+  await operate(first, "token", "create", "script", "--role", "admin");
+  await operate(first, "token", "create", "till", "--role", "writer");
   await third.kill();
 
   const loot = parseStoredKeys(await readFile(join(third.directory, KEYS_FILE)), third.directory).ring;
@@ -49,6 +52,11 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
   t.match(answer, { kind: "refused", reason: /is being rotated/ }, "nor under a new name");
   await untilOneKey([first, second], before + 1);
   t.notMatch(await operate(first, "token", "list"), /of 9/, "nor with a token that may be on its disk");
+  t.match(
+    await operate(first, "token", "list"),
+    /^(?!.*script).*^till /ms,
+    "an admin's token would fetch the new key, and a till's keeps working",
+  );
 
   third.start();
   await until("it has asked for the new key", DEADLINE_MS, async () =>
@@ -83,7 +91,15 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
 
     const remove = (how: string) => first.administer(`/cluster/remove?node=${removed.id}${how}`);
     t.match(await remove(""), { status: 409, code: "node-alive" });
-    t.match(await remove("&stolen"), { status: 200 }, "a running node can be removed as stolen");
+    const desk = (await operate(first, "token", "create", "desk", "--role", "admin")).trim();
+    await operate(first, "token", "create", "script", "--role", "admin");
+    t.match(
+      await runTrivet(["node", "remove", "--stolen", removed.id, "--api", first.url], {
+        env: { TRIVET_API_TOKEN: desk },
+      }),
+      { code: 0, stdout: /Revoked the admin tokens: script\.\n.*stay valid: desk, till\./ },
+      "a running node can be removed as stolen, with a token that then stays",
+    );
     await again.untilStatus("nobody talks to it", ({ raft }) => raft.leader === null);
     await untilOneKey([first, second], number + 1);
     // The node may still read the announcement of its removal, before the key changes.

@@ -38,6 +38,7 @@ const WARN_MS = 60_000;
 const AUDITED_RATE = { burst: 1_000, intervalMs: 1_000 };
 /** The query parameters that the audit trail records. Every reader can see it, so any other parameter counts as a secret. */
 const AUDITED_PARAMETERS = [
+  "cascade",
   "fmt",
   "keep",
   "name",

@@ -7,7 +7,7 @@ import {
   type Recovered,
   type RecoveryPlan,
 } from "../../membership/lifecycle/recovery.ts";
-import { type AccessTokens, type Maker, ROLES } from "../../security/access-tokens.ts";
+import { type AccessTokens, type Maker, ROLES, tokenNameOf } from "../../security/access-tokens.ts";
 import { JSON_HEADERS, json } from "../http/api-response.ts";
 import type { QueryString } from "../http/query-string.ts";
 import type { Router } from "../http/router.ts";
@@ -50,7 +50,8 @@ interface KeyControl {
   }): Promise<{ readonly id: string; readonly token: string }>;
   readonly tokens: {
     list(): Promise<
-      readonly (Readonly<Record<"id" | "uses" | "usedBy" | "expiresMs", unknown>> & {
+      readonly (Readonly<Record<"uses" | "usedBy" | "expiresMs", unknown>> & {
+        readonly id: string;
         readonly maker?: Maker | undefined;
       })[]
     >;
@@ -69,11 +70,12 @@ export function addClusterRoutes(router: Router, api: RouteContext & ClusterRout
   addMembershipRoutes(router, api);
   addSalvageRoutes(router, api);
   addKeyRoutes(router, api.control.keys);
-  if (api.access !== undefined) addAccessRoutes(router, api.access);
+  if (api.access !== undefined) addAccessRoutes(router, api.access, api);
 }
 
 /** Changing the membership requires more than the writer role. */
-function addMembershipRoutes(router: Router, { control, limits }: RouteContext & ClusterRoutesOptions): void {
+function addMembershipRoutes(router: Router, api: RouteContext & ClusterRoutesOptions): void {
+  const { control, limits, access, logger, clock } = api;
   const local = { POST: "local" } as const;
   router.route("/cluster/leave", local, async ({ parameters }) => {
     const { warning } = await control.leave(parseTimeoutMs(parameters, limits, "requestTimeoutMsMax"));
@@ -83,11 +85,20 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
     await control.lead();
     return json({ leads: true });
   });
-  router.route("/cluster/remove", local, async ({ parameters }) => {
+  router.route("/cluster/remove", local, async ({ parameters, admit }) => {
     const node = parseNode(parameters, "/cluster/remove");
     const how = { isStolen: parameters.flag("stolen"), isForced: parameters.flag("force") };
-    const { nodeId: id, name, warning } = await control.remove(node, how);
-    return json({ removed: { id, name }, warning });
+    if (!how.isStolen || access === undefined) return json(describeRemoval(await control.remove(node, how)));
+    const { retireAppTokens, revokeAdminTokens } = await import("../../security/stolen-tokens.ts");
+    const caller = admit("local");
+    let revoked: readonly string[] = [];
+    const prepare = async (): Promise<void> => {
+      // The caller may have no other way into the site.
+      revoked = await revokeAdminTokens(access, logger, { who: caller.who, spared: tokenNameOf(caller) });
+    };
+    const departure = await control.remove(node, { ...how, prepare });
+    const kept = await retireAppTokens(access, clock.wallMs());
+    return json({ ...describeRemoval(departure), tokens: { revoked, kept } });
   });
   router.route("/cluster/recover", { ...local, GET: "local" }, async ({ incoming, parameters }) => {
     const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
@@ -99,6 +110,10 @@ function addMembershipRoutes(router: Router, { control, limits }: RouteContext &
     const { clusterId, backup } = await control.recover(kept);
     return json({ recovered: { cluster: clusterId, backup } });
   });
+}
+
+function describeRemoval({ nodeId: id, name, warning }: Departure): object {
+  return { removed: { id, name }, warning };
 }
 
 function addSalvageRoutes(router: Router, { control, scratch }: RouteContext & ClusterRoutesOptions): void {
@@ -172,7 +187,11 @@ function addKeyRoutes(router: Router, keys: KeyControl): void {
   );
 }
 
-function addAccessRoutes(router: Router, access: AccessTokens): void {
+function addAccessRoutes(
+  router: Router,
+  access: AccessTokens,
+  api: RouteContext & ClusterRoutesOptions,
+): void {
   router.route(
     "/cluster/access",
     { GET: "admin", POST: "admin" },
@@ -212,9 +231,17 @@ function addAccessRoutes(router: Router, access: AccessTokens): void {
       return json({ name, role, ...(passwordHash === undefined && { token }) });
     },
   );
-  router.route("/cluster/access/:name", { DELETE: "admin" }, async ({ target }) => {
+  router.route("/cluster/access/:name", { DELETE: "admin" }, async ({ target, parameters, admit }) => {
     const name = target.segments.at(-1) ?? "";
-    await access.revoke(name);
-    return json({ revoked: name });
+    const how = { who: admit("admin").who, isCascading: parameters.flag("cascade") };
+    const { revokeLineage } = await import("../../security/token-lineage.ts");
+    const lineage = { access, joinTokens: api.control.keys.tokens, logger: api.logger };
+    return json({ revoked: name, descendants: await revokeLineage(lineage, name, how) });
+  });
+  router.route("/cluster/adopt", { POST: "admin" }, async ({ parameters, admit }) => {
+    const name = parameters.text("name") ?? "";
+    const { adoptToken } = await import("../../security/token-lineage.ts");
+    await adoptToken(access, name, admit("admin"));
+    return json({ adopted: name });
   });
 }

@@ -71,6 +71,8 @@ export interface Removal {
   readonly isStolen: boolean;
   /** Skips the search for its box. Another machine may have taken the address of a dead one. */
   readonly isForced?: boolean;
+  /** Runs once the node has been identified, and before the cluster key changes. */
+  readonly prepare?: (() => Promise<void>) | undefined;
 }
 
 /** A node that has left or was removed. */
@@ -112,7 +114,7 @@ export function warnOfDeparture(
  */
 export async function removeNode(
   wanted: string,
-  cluster: {
+  cluster: Pick<Removal, "prepare"> & {
     readonly nodes: Pick<ClusterNodes, "list" | "get" | "expel">;
     readonly peers: ReadonlyMap<string, Pick<Peer, "up">>;
     readonly ownNodeId: string;
@@ -122,7 +124,7 @@ export async function removeNode(
     readonly search?: ((nodeId: string) => Promise<string | null>) | undefined;
   },
 ): Promise<ClusterNode> {
-  const { nodes, peers, ownNodeId, silence, search } = cluster;
+  const { nodes, peers, ownNodeId, silence, search, prepare } = cluster;
   const known = await nodes.list();
   const isRunning = ({ nodeId }: ClusterNode): boolean =>
     nodeId === ownNodeId || peers.get(nodeId)?.up === true;
@@ -132,8 +134,9 @@ export async function removeNode(
   const [node, ...others] = dead.length > 0 ? dead : found;
   if (node === undefined) throw unknownNode(wanted, known);
   if (others.length > 0) throw ambiguousNode(wanted, found, isRunning);
-  const isOwn = node.nodeId === ownNodeId;
-  if (isRunning(node) && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
+  if (node.nodeId === ownNodeId) throw nodeAlive(node);
+  await prepare?.();
+  if (isRunning(node) && (await silence?.(node.nodeId)) !== true) throw nodeAlive(node);
   const sign = await search?.(node.nodeId);
   if (sign) throw boxFound(node, sign);
   // Retry on a conflict. The planner may write the node's record, and the key rotation that `silence` starts writes the key record.

@@ -196,7 +196,7 @@ export class Membership {
   }
 
   /** See `removeNode`. Rejects with `busy` shortly after startup, when this node may not have discovered all others. */
-  async remove(node: string, { isStolen, isForced }: Removal): Promise<Departure> {
+  async remove(node: string, { isStolen, isForced, prepare }: Removal): Promise<Departure> {
     const { bus, data, clock } = this.#options;
     if (this.#lifecycle.upMs < DISCOVERY_MS) throw justStarted();
     const nodes = new ClusterNodes(this.#objects);
@@ -211,7 +211,7 @@ export class Membership {
     const ownNodeId = data.identity.nodeId;
     const search = isStolen || isForced ? undefined : this.#search;
     const cluster = { nodes, peers: bus.peers(), ownNodeId, silence: isStolen ? silence : null, search };
-    const { nodeId, name } = await removeNode(node, cluster);
+    const { nodeId, name } = await removeNode(node, { ...cluster, prepare });
     const doubts = await this.#absences.dismiss(nodeId);
     const warnings = [doubts.length > 0 && SALVAGE_FIRST, this.#warnOfDeparture(nodeId)];
     return { nodeId, name, warning: warnings.filter(Boolean).join(" ") || null };

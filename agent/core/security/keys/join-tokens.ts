@@ -16,7 +16,7 @@ import {
 } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { type ObjectFound, type ObjectsService, retryConflict } from "../../datastore/objects-service.ts";
-import { MAKER, type Maker } from "../access-tokens.ts";
+import { MAKER, type Maker, requireMaker } from "../access-tokens.ts";
 import { putKeyRecord, readKeyRecord, withoutNode } from "./key-record.ts";
 
 /** A bearer token that admits a new node to the cluster. It is encoded as a single string. */
@@ -120,7 +120,8 @@ export class JoinTokens {
   ): Promise<string> {
     if ((await this.list()).length >= TOKENS_MAX) throw tooManyTokens();
     const id = nodeIdOfKey(publicKeyOf(key));
-    await this.#write([putToken({ id, uses, usedBy: [], ttlMs, expiresMs: null, maker, revision: 0 })]);
+    const put = putToken({ id, uses, usedBy: [], ttlMs, expiresMs: null, maker, revision: 0 });
+    await this.#write([put, ...requireMaker(maker)]);
     return id;
   }
 

@@ -3,7 +3,7 @@ import { TrivetError } from "../../../platform/trivet-error.ts";
 import { ignore, type KubeClient, type Manifest } from "../../kubernetes/node/kube-client.ts";
 import type { CatalogEntry } from "../format/catalog.ts";
 import { releaseFailed } from "../format/release.ts";
-import { type AppAccess, revokeToken, withToken } from "./app-tokens.ts";
+import { type AppAccess, REPLACED, revokeToken, withToken } from "./app-tokens.ts";
 import { conditionOf, isTask, type Live, listPods, namespaceOf } from "./health.ts";
 
 /** Marks the objects that an app may delete. Its value is the app's name. */
@@ -128,7 +128,20 @@ export class AppObjects {
       },
     };
     const complete = isDryRun ? wanted : await withToken({ client, access }, path, wanted);
-    return (await client.apply(complete, { collection, isDryRun })) as Live;
+    const applied = (await client.apply(complete, { collection, isDryRun })) as Live;
+    if (complete === wanted || applied.metadata.annotations?.[REPLACED] === undefined) return applied;
+    await this.#restartUsers(applied);
+    return (await client.apply({ ...complete, metadata: wanted.metadata }, { collection })) as Live;
+  }
+
+  /** Deletes the pods that use a Secret and that a controller creates again. A program may have read its token only once. */
+  async #restartUsers(secret: Live): Promise<void> {
+    const pods = `${namespaceOf(secret)}/pods`;
+    for (const { metadata, spec } of await this.client.list<Live>(pods)) {
+      const isCreatedAgain = metadata.ownerReferences?.some(({ kind }) => kind.endsWith("Set"));
+      if (isCreatedAgain && listConfigNames(spec).includes(secret.metadata.name))
+        await this.client.delete(`${pods}/${metadata.name}`);
+    }
   }
 
   /** Says which of the `volumes` would be replaced with an empty one if the object were applied. Resolves with null if none would. */

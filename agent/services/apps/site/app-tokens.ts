@@ -1,15 +1,22 @@
 import { createHash } from "node:crypto";
 import { type AccessTokens, ROLES } from "../../../core/security/access-tokens.ts";
-import { ignore, type KubeClient, type Manifest } from "../../kubernetes/node/kube-client.ts";
+import {
+  ignore,
+  type KubeClient,
+  type KubeObject,
+  type Manifest,
+} from "../../kubernetes/node/kube-client.ts";
 import { APP_ROLES, type CatalogEntry } from "../format/catalog.ts";
 
 /**
  * An app that refers to a Secret `trivet-access-ROLE` gets that Secret, with an access token under the key `token`. The token lives as long
- * as the Secret, and is replaced only if it has been revoked or the Secret has been lost.
+ * as the Secret, and is replaced only if it has been revoked, a box has been stolen, or the Secret has been lost.
  */
 
 const REFERENCE = new RegExp(`"(trivet-access-(?:${ROLES.join("|")}))"`, "g");
 const SECRET_PATH = /^\/api\/v1\/namespaces\/([^/]+)\/secrets\/trivet-access-(\w+)$/;
+/** Marks a Secret whose token has been replaced, until the pods with the old one have been restarted. */
+export const REPLACED = "trivet.local/token-replaced";
 /** A token's name may have 63 characters, and so may a namespace. */
 const NAMESPACE_LENGTH_MAX = 40;
 
@@ -61,10 +68,12 @@ export async function withToken(
 ): Promise<Manifest> {
   const wanted = tokenAt(path);
   if (wanted === null) return object;
-  const present = await client.get<{ data?: { token?: string } }>(path);
+  const present = await client.get<KubeObject & { data?: { token?: string } }>(path);
   const old = Buffer.from(present?.data?.token ?? "", "base64").toString();
   const token = (await access.isCurrent(wanted, old)) ? old : await access.replace(wanted);
-  return { ...object, data: { token: Buffer.from(token).toString("base64") } };
+  const isReplaced = (old !== "" && token !== old) || present?.metadata.annotations?.[REPLACED] !== undefined;
+  const metadata = { ...object.metadata, ...(isReplaced && { annotations: { [REPLACED]: "true" } }) };
+  return { ...object, metadata, data: { token: Buffer.from(token).toString("base64") } };
 }
 
 /** Revokes the token if `path` is the API path of an access Secret. */

@@ -3,6 +3,7 @@ import type { Bus } from "../../../core/bus/bus.ts";
 import type { ClusterNodes } from "../../../core/membership/controller/cluster-nodes.ts";
 import type { Membership } from "../../../core/membership/lifecycle/membership.ts";
 import type { AccessTokens } from "../../../core/security/access-tokens.ts";
+import { retireAppTokens } from "../../../core/security/stolen-tokens.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { isSignedBy, publicKeyOf, signAs } from "../../../platform/crypto/identity-key.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
@@ -18,7 +19,7 @@ export interface CureOptions extends Pick<Context, "scope" | "logger"> {
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
   readonly membership: Pick<Membership, "status" | "remove" | "keys">;
   readonly clusterNodes: Pick<ClusterNodes, "list">;
-  readonly access: Pick<AccessTokens, "list" | "revoke">;
+  readonly access: Pick<AccessTokens, "list" | "revoke" | "amend">;
   /** The path of a file from `trivet site create`, or null. It enrols a new site, or replaces the credentials if it has an order. */
   readonly siteFile: string | null;
 }
@@ -103,7 +104,7 @@ export class Cure {
 
   /** Resolves with the delay until the next step. */
   async #step(text: string): Promise<number> {
-    const { membership, logger } = this.#options;
+    const { membership, access, scope, logger } = this.#options;
     const [stored, next] = [this.#site.stored(), parseEnrolment(text)];
     if (stored?.identity.equals(next.identity)) return IDLE_MS;
     if (membership.status().raft.leader === null) return this.#lend(text, next).then(() => RETRY_MS);
@@ -120,6 +121,8 @@ export class Cure {
     // A rotation would lock this box out, too, until the cluster has recorded it.
     if (thefts.length > 0 && !(membership.keys.isRecorded && (await this.#lockOut(thefts, next))))
       return RETRY_MS;
+    // This comes last, because the thief could read a new token as long as the old cluster key was valid.
+    if (thefts.length > 0) await retireAppTokens(access, scope.clock.wallMs());
     await this.#site.join(text);
     logger.log("audit", "Audit: site credentials replaced.", { who: "order" });
     return IDLE_MS;

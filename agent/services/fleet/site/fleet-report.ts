@@ -8,7 +8,13 @@ import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import { isJsonObject } from "../../../platform/encoding/codec.ts";
 import type { CheckedDocument } from "../document/fleet-document.ts";
 import { changeProblem, isAboutChange, isFailure, isGap, isWait } from "./change-problems.ts";
-import { BOXES_MAX, type BoxReport, type FleetReport, type SoftwareReport } from "./report-format.ts";
+import {
+  BOXES_MAX,
+  type BoxReport,
+  type FleetReport,
+  NAMES_MAX,
+  type SoftwareReport,
+} from "./report-format.ts";
 import { healthOf, reportProblems } from "./reported-problems.ts";
 
 /** Describes how up to date the site's backups and the data at head office are. */
@@ -114,6 +120,7 @@ export function buildReport(input: {
   readonly clusterId: string;
   readonly clusterKey: string;
   readonly tokenRevision: number;
+  readonly tokenMakers?: readonly string[];
   readonly documents: Readonly<Record<"fleet" | "site", CheckedDocument | null>>;
   readonly health: SiteHealth;
   /** The problems of the fleet's service and of the updates. Unlike those in `health`, they must be as recent as `documents`. */
@@ -123,7 +130,7 @@ export function buildReport(input: {
   readonly apps?: Pick<FleetReport, "apps" | "failing"> | undefined;
   readonly tables?: readonly string[];
 }): FleetReport {
-  const { site, atS: at, etag, trusts, documents, health, updates, tables = [] } = input;
+  const { site, atS: at, etag, trusts, documents, health, updates, tables = [], tokenMakers = [] } = input;
   const { voters, tolerates, agent, statuses } = health;
   const all = [...statuses.values()];
   // Drop failures that concern older documents. A node's presence may still report a failure that the current documents have fixed.
@@ -153,6 +160,7 @@ export function buildReport(input: {
     cluster: shortId(input.clusterId),
     clusterKey: input.clusterKey,
     tokenRevision: input.tokenRevision,
+    ...(tokenMakers.length > 0 && { tokenMakers: tokenMakers.slice(0, NAMES_MAX) }),
     health: healthOf(problems),
     problems,
     nodes: statuses.size,

@@ -5,6 +5,7 @@ import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
 import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
 import type { SqlService } from "../../../core/datastore/sql-service.ts";
 import type { AccessTokens } from "../../../core/security/access-tokens.ts";
+import { deleteExpiredAppTokens } from "../../../core/security/stolen-tokens.ts";
 import type { Problem } from "../../../core/status/problems.ts";
 import type { Scope, Task } from "../../../platform/async/scope.ts";
 import { pause } from "../../../platform/clock.ts";
@@ -72,7 +73,8 @@ export interface SiteFleet {
 export interface FleetSiteOptions
   extends LinkOptions,
     Omit<TunnelOptions & RevocationsOptions & CureOptions, "bus"> {
-  readonly access: CureOptions["access"] & Pick<AccessTokens, "revision" | "revokeGrants">;
+  readonly access: CureOptions["access"] &
+    Pick<AccessTokens, "revision" | "expired" | "grants" | "revokeGrants">;
   readonly bus: (TunnelOptions & RevocationsOptions & CureOptions)["bus"] & Pick<Bus, "keyMismatches">;
   /** The `remote-access` setting of this box. */
   readonly remoteAccess: RemoteAccess;
@@ -235,6 +237,7 @@ export class FleetSite {
       clusterId: this.#options.clusterId() ?? "",
       clusterKey: this.#options.clusterKeyId(),
       tokenRevision,
+      tokenMakers: this.#options.access.grants,
       documents,
       health,
       changes: [...updates.problems(), ...this.problems],
@@ -362,8 +365,9 @@ export class FleetSite {
   async #deleteTokens(): Promise<void> {
     const { access, membership, logger } = this.#options;
     const revoked = this.#revocations.all;
-    if (!this.#isLeader || revoked.size === 0) return;
     try {
+      await deleteExpiredAppTokens(access);
+      if (!this.#isLeader || revoked.size === 0) return;
       const { tokens: joinTokens } = membership.keys;
       const all = [
         ...(await access.list()).map(({ name, maker }) => ({ name, maker, store: access })),

@@ -67,6 +67,8 @@ const REPORT = object({
   clusterKey: WORD,
   /** The highest revision of the site's access tokens, or 0. Unlike a time, a thief cannot backdate a revision. */
   tokenRevision: COUNT,
+  /** The ids of the grants with which the site's access tokens were made. Left out if there are none. */
+  tokenMakers: v.exactOptional(v.pipe(v.array(WORD), v.maxLength(NAMES_MAX))),
   nodes: COUNT,
   boxes: v.pipe(v.array(BOX), v.maxLength(BOXES_MAX)),
   voters: COUNT,
