@@ -108,9 +108,13 @@ export class Services {
     return this.#all.reduce(wrap, leave)();
   }
 
+  /** Asks the service added last first. So the fleet answers after the slow search of the network, and knows more by then. */
   async lookFor(nodeId: string): Promise<string | null> {
-    const signs = await Promise.all(this.#all.map((service) => service.lookFor?.(nodeId)));
-    return signs.find(Boolean) ?? null;
+    for (const service of this.#all.toReversed()) {
+      const sign = await service.lookFor?.(nodeId);
+      if (sign) return sign;
+    }
+    return null;
   }
 
   async keptKeys(): Promise<readonly string[]> {

@@ -89,6 +89,11 @@ export const REPORT_FIELDS: Fields<FleetReport> = {
     "The site's problems, worst first, without their remedies. The list has at most 30 entries.",
     object<ReportedProblem>("", PROBLEM_FIELDS),
   ),
+  cutOff: optional(
+    texts(
+      "The ids of boxes that have reached the broker without a quorum. They add this field to the last report, so that the site's other boxes do not remove them.",
+    ),
+  ),
   nodes: integer("The number of reachable boxes."),
   boxes: list(
     "The site's boxes, including unreachable ones, sorted by name. The list has at most 20 entries.",

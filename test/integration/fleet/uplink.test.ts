@@ -51,7 +51,7 @@ function start(
     onTooLarge: (name) => documents.push(`${name} is too large`),
     onAppMessage: ({ app, bytes }) => documents.push(`app ${app} is ${bytes}`),
     onReportRequested: () => undefined,
-    onRetainedReport: (report) => retained.push(report.toString()),
+    onRetainedReport: (report, hadReported) => hadReported && retained.push(report.toString()),
   });
   t.teardown(() => uplink.close(true));
   return { uplink, documents, retained };

@@ -175,7 +175,7 @@ function nodeAlive(node: ClusterNode): TrivetError {
 function boxFound(node: ClusterNode, sign: string): TrivetError {
   return new TrivetError(
     "node-alive",
-    `${describe(node)} may only be cut off: ${sign}. Nothing was changed, because its pods would go on writing to its volumes. Repair its network, or switch it off, and try again in a minute. If you are sure that it is off, add --force.`,
+    `${describe(node)} may only be cut off: ${sign}. Nothing was changed, because its pods would go on writing to its volumes. Repair its network, or switch it off, and try again. If you are sure that it is off, add --force.`,
   );
 }
 

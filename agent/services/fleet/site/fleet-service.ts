@@ -122,6 +122,10 @@ export class FleetService implements Service {
     return this.#site?.problems ?? [];
   }
 
+  async lookFor(nodeId: string): Promise<string | null> {
+    return this.#site?.lookFor(nodeId) ?? null;
+  }
+
   onStatus(status: AgentStatus): void {
     const { bus, names } = this.#options;
     this.#site?.onStatus({ status, peers: bus.peers(), names });

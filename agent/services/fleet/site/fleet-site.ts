@@ -247,6 +247,11 @@ export class FleetSite {
     });
   }
 
+  /** See `Service.lookFor`. */
+  lookFor(nodeId: string): string | null {
+    return this.#link.sightings.lookFor(nodeId);
+  }
+
   /** True if some node of the site is connected to the broker. */
   get isLinked(): boolean {
     return [...(this.#health?.statuses.values() ?? [])].some((status) => status?.isLinked);

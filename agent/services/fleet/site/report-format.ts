@@ -71,6 +71,8 @@ const REPORT = object({
   tokenMakers: v.exactOptional(v.pipe(v.array(WORD), v.maxLength(NAMES_MAX))),
   nodes: COUNT,
   boxes: v.pipe(v.array(BOX), v.maxLength(BOXES_MAX)),
+  /** The boxes that have reached the broker without a quorum. Left out by a side with a quorum. See `Sightings`. */
+  cutOff: v.exactOptional(v.pipe(v.array(NODE_ID), v.maxLength(BOXES_MAX))),
   voters: COUNT,
   /** How many more voters can fail before the site loses its quorum. It is -1 without one. */
   tolerates: integer(-1),

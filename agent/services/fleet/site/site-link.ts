@@ -19,9 +19,16 @@ import type { AppMessage, AppsLink } from "./apps-link.ts";
 import { changeProblem } from "./change-problems.ts";
 import { DataSender } from "./data-sender.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
-import { type AccessStatus, hashDocument, type NodeFleetStatus, type SiteHealth } from "./fleet-report.ts";
-import { type FleetReport, openReport } from "./report-format.ts";
+import {
+  type AccessStatus,
+  hashDocument,
+  type NodeFleetStatus,
+  type SiteHealth,
+  shortId,
+} from "./fleet-report.ts";
+import { BOXES_MAX, type FleetReport, openReport } from "./report-format.ts";
 import { Rival } from "./rival.ts";
+import { Sightings } from "./sightings.ts";
 import { type Standing, Uplink } from "./uplink.ts";
 
 /** The fallback interval for tasks that are normally woken as soon as they have work. */
@@ -68,6 +75,7 @@ interface Site {
  * node stores incoming documents, publishes the site's report and data, relays tunnels, and moves the site to a new broker.
  */
 export class SiteLink {
+  readonly sightings: Sightings;
   readonly #options: LinkOptions;
   readonly #site: Site;
   readonly #holder: LinkHolder;
@@ -90,7 +98,8 @@ export class SiteLink {
   readonly #refused = new Map<string, Problem>();
   #lastReport = "";
   #reportedMs = Number.NEGATIVE_INFINITY;
-  #isOnlyNode = false;
+  /** The ids of the reachable nodes, including this one. */
+  #reachable: readonly string[] = [];
 
   constructor(options: LinkOptions, site: Site) {
     const { scope } = options;
@@ -98,9 +107,10 @@ export class SiteLink {
     this.#site = site;
     this.#holder = new LinkHolder(options);
     this.#rival = new Rival(options.clock);
+    this.sightings = new Sightings(options.clock);
     this.#storing = scope.every(IDLE_MS, () => this.#storeOffered());
     this.#requestedReport = scope.timeout();
-    scope.defer(() => this.drop(this.#isOnlyNode));
+    scope.defer(() => this.drop(this.#reachable.length === 1));
   }
 
   /** Returns the link's part of this node's status. */
@@ -131,8 +141,9 @@ export class SiteLink {
    * another cluster key. Those may be the real site, so this box then yields like one without a quorum.
    */
   reconcile(health: SiteHealth, known: StoredFleet | null, isStray: boolean): void {
-    this.#isOnlyNode = health.statuses.size === 1;
-    this.#rival.reconcile(health.statuses.keys());
+    this.#reachable = [...health.statuses.keys()];
+    this.#rival.reconcile(this.#reachable);
+    this.sightings.reconcile(this.#reachable);
     this.#leaderlessSinceMs =
       health.leader === null ? (this.#leaderlessSinceMs ?? this.#options.clock.nowMs()) : null;
     const hasQuorum = health.leader !== null && !isStray;
@@ -263,16 +274,38 @@ export class SiteLink {
       onFrame: (frame) => this.#site.onFrame(frame, this.#speaksForSite),
       onRevocations: (list) => this.#site.onRevocations(list),
       onAppMessage: (message) => this.#site.onAppMessage(message),
-      onRetainedReport: (bytes) => {
-        const report = openReport(bytes, createPublicKey(enrolment.identity));
-        if (report !== null) this.#rival.onReport(report, this.#options.clusterId() ?? "");
-      },
+      onRetainedReport: (bytes, hadReported) => this.#onRetainedReport(bytes, hadReported, enrolment),
       standing: () => this.#standing,
       // A refusal without a digest would count against every document that head office sends.
       onTooLarge: (name) => this.#noteFault(name, TOO_LARGE, Buffer.of()),
       onReportRequested: (withinMs) =>
         this.#requestedReport.set(this.#options.random.float() * withinMs, () => this.#publishReport(true)),
     });
+  }
+
+  #onRetainedReport(bytes: Buffer, hadReported: boolean, { identity }: Enrolment): void {
+    const report = openReport(bytes, createPublicKey(identity));
+    if (report === null) return;
+    if (hadReported) this.#rival.onReport(report, this.#options.clusterId() ?? "");
+    if (this.#standing === "no quorum") {
+      // A report of this side's own would show head office an outage that the site may not have.
+      if (!this.#speaksForSite)
+        this.#uplink?.amendReport(signJson("report", this.#marked(report), [identity]));
+      return;
+    }
+    const { cutOff = [] } = report;
+    // A list with a box of this side is from an outage that has ended.
+    if (cutOff.length === 0 || cutOff.some((id) => this.#reachable.includes(id))) return;
+    this.sightings.note(cutOff);
+    this.#options.logger.log("warn", "A box is cut off from the site, but reaches the fleet broker.", {
+      ids: cutOff.map(shortId).join(),
+    });
+  }
+
+  /** Adds this side's boxes to the report if they have no quorum. See `Sightings`. */
+  #marked(report: FleetReport): FleetReport {
+    if (this.#standing !== "no quorum") return report;
+    return { ...report, cutOff: this.#reachable.slice(0, BOXES_MAX) };
   }
 
   async #moveTo({ broker, authorities }: BrokerPlace): Promise<void> {
@@ -343,7 +376,7 @@ export class SiteLink {
     if (!isRequested && (text === this.#lastReport || nowMs - this.#reportedMs < REPORT_MS)) return;
     this.#lastReport = text;
     this.#reportedMs = nowMs;
-    uplink.publishReport(signJson("report", report, [uplink.enrolment.identity]));
+    uplink.publishReport(signJson("report", this.#marked(report), [uplink.enrolment.identity]));
   }
 }
 

@@ -144,8 +144,8 @@ interface UplinkOptions extends Context {
   readonly onFrame?: (frame: Buffer) => void;
   readonly onRevocations?: (list: Buffer) => void;
   readonly onAppMessage?: (message: AppMessage) => void;
-  /** Called after a reconnect with the report that the broker has retained, but only if it had accepted one from this uplink before. */
-  readonly onRetainedReport?: (report: Buffer) => void;
+  /** Called after each connect with the report that the broker has retained. `hadReported` says that it had accepted one from this uplink. */
+  readonly onRetainedReport?: (report: Buffer, hadReported: boolean) => void;
   /** Returns the state of this box's side of the site. By default, that is `whole`. */
   readonly standing?: () => Standing;
 }
@@ -227,6 +227,11 @@ export class Uplink {
   publishReport(report: Uint8Array): void {
     this.#report = report;
     if (this.isConnected) this.#publishRetained("status", report);
+  }
+
+  /** Replaces the retained report once, and not again after a reconnect. */
+  amendReport(report: Uint8Array): void {
+    this.#client?.publish(this.#topics.status, Buffer.from(report), { retain: true }, () => undefined);
   }
 
   /** Follows these apps, and publishes each report that is not the same object as before, now or after connecting. */
@@ -348,7 +353,7 @@ export class Uplink {
       this.#onStatus = null;
       if (this.#scope.isClosed) return;
       client.unsubscribe(this.#topics.status, () => undefined);
-      if (hadReported) this.#options.onRetainedReport?.(report);
+      this.#options.onRetainedReport?.(report, hadReported);
     };
     const apps = [...this.#appReports.keys()].map((app) => this.#topics.app + app);
     this.#subscribeTo(client, [...SITE_READS.map((name) => this.#topics[name]), ...apps]).then(
