@@ -270,7 +270,7 @@ ${markdownTable(["Topic", "Publisher", "Subscriber", "Retained", "QoS", "Protect
 *Protection* is what Trivet adds from end to end, on top of the TLS connection to the broker. The broker can read a *signed* message, but
 cannot change or forge it. The fleet key signs the documents and the list of revoked grants, a site's own key signs its reports and batches, and
 the collector's key signs the receipts. The broker cannot read an *encrypted* message, or the traffic inside a tunnel. An encrypted message
-consists of a 64-byte signature, followed by an [HPKE message](../security.md#encryption-for-a-public-key).
+consists of a 64-byte signature, followed by an [HPKE message](../threats.md#encryption-for-a-public-key).
 
 ${markdownTable(
   ["Topic", "Payload"],

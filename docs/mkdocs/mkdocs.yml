@@ -75,6 +75,7 @@ nav:
           - Security: security.md
           - Keys and secrets: keys.md
           - Theft: theft.md
+          - Threat model: threats.md
   - Reference:
       - Interfaces:
           - Commands: reference/commands.md

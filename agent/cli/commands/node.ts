@@ -167,7 +167,7 @@ function describeTokens({ tokens }: { tokens?: Record<"revoked" | "kept", readon
 }
 
 const IF_KEPT =
-  "Its card still has the cluster key, so destroy the card.\nIf you cannot find the box, treat it as stolen: run `trivet key rotate`, or in a fleet, `trivet site rekey SITE --stolen BOX --since TIME`.";
+  "Its card still has the cluster key, so destroy the card.\nIf you cannot find the box, treat it as stolen: revoke the admin tokens and run `trivet key rotate`, or in a fleet, run `trivet site rekey SITE --stolen BOX --since TIME`.";
 
 const remove: Command = {
   name: "remove",

@@ -10,7 +10,7 @@ const { privateKey: identity } = generateKeyPairSync("ed25519");
 const PLAIN = Buffer.from("1234");
 const PURPOSE: Purpose = ["data", "shop", "0421"];
 
-t.test("encryptFor() and decryptWith() use the format that docs/security.md describes", async (t) => {
+t.test("encryptFor() and decryptWith() use the format that docs/threats.md describes", async (t) => {
   const seed = identity.export({ type: "pkcs8", format: "der" }).subarray(-32);
   // RFC 8032, 5.1.5.
   const scalar = createHash("sha512").update(seed).digest().subarray(0, 32);
