@@ -31,12 +31,15 @@ export class ControlPlane {
   }
 
   /** Resolves once it is ready. */
-  async startApiServer(etcdFlags: readonly string[]): Promise<ApiServer> {
+  async startApiServer(
+    etcdFlags: readonly string[],
+    authorization = "--authorization-mode=AlwaysAllow",
+  ): Promise<ApiServer> {
     const [port = 0] = await freePorts(1);
     this.#start("kube-apiserver", [
       ...etcdFlags,
       ...[`--secure-port=${port}`, "--bind-address=127.0.0.1", "--advertise-address=192.0.2.1"],
-      ...[`--cert-dir=${port}`, "--token-auth-file=tokens.csv", "--authorization-mode=AlwaysAllow"],
+      ...[`--cert-dir=${port}`, "--token-auth-file=tokens.csv", authorization],
       ...["--service-cluster-ip-range=10.43.0.0/16", "--disable-admission-plugins=ServiceAccount"],
       ...["--service-account-key-file=sa.key", "--service-account-signing-key-file=sa.key"],
       "--service-account-issuer=https://kubernetes.default.svc",

@@ -164,6 +164,7 @@ const FOLDERS = {
     folders: [
       ...["core/discovery/served-networks.ts", "core/config", "services/backup/backup.ts"],
       ...["core/tls", "core/security/keys", "services/failover", "services/logs/log-search.ts"],
+      "core/security/access-tokens.ts",
       ...["services/backup/backup.ts", "services/backup/restic.ts"],
       ...["core/membership", "core/status", "core/datastore", "core/replica", "core/bus", "platform"],
     ],

@@ -136,7 +136,7 @@ export async function stopKubernetes({ supervisor, logger }: Host): Promise<void
 async function runProgram(
   { supervisor, logger }: Host,
   name: ProgramName,
-  program: Program,
+  { watchedFiles = {}, ...program }: Program,
   spec: BoxSpec,
 ): Promise<void> {
   const directory = directoryOf(name);
@@ -154,6 +154,10 @@ async function runProgram(
       await replaceFileAt(join(directory, file), renderFile(content, spec), 0o644);
     await replaceFileAt(digestFile, digest);
     logger.log("info", "Updated the configuration of a Kubernetes component.", { name });
+  }
+  for (const [file, content] of Object.entries(watchedFiles)) {
+    const path = join(directory, file);
+    if ((await unlessMissing(readFile(path, "utf8"))) !== content) await replaceFileAt(path, content, 0o644);
   }
   if (!spec.hasApiServed && "kubeconfig" in program.files) return;
   const args = Object.entries(program.flags).map(([flag, value]) => `--${flag}=${value}`);

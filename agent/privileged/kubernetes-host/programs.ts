@@ -1,5 +1,5 @@
 import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
-import { CLUSTER_ROLES, groupOf, type Subject, secretKeyId } from "../../services/kubernetes/authority.ts";
+import { deriveMetricsLogin, type Subject, secretKeyId } from "../../services/kubernetes/authority.ts";
 import {
   apiServiceAddressOf,
   bridgeAddressOf,
@@ -11,6 +11,7 @@ import {
 } from "../../services/kubernetes/box-layout.ts";
 import type { BoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
+import { describeAuthorization } from "./authorization.ts";
 import { CONTAINERD_SOCKET } from "./images.ts";
 import { describeScrapes, SCRAPE_INTERVAL, SENT_SERIES } from "./scrapes.ts";
 
@@ -31,6 +32,8 @@ export interface Program {
   readonly environment?: Readonly<Record<string, string>>;
   /** The files in the program's directory (`directoryOf`), by name. */
   readonly files: Readonly<Record<string, ProgramFile>>;
+  /** More such files, which the program reloads by itself. A change to them does not restart it. */
+  readonly watchedFiles?: Readonly<Record<string, string>>;
 }
 
 /** The facts that the root program has detected about its box. */
@@ -103,38 +106,6 @@ const AUDIT_POLICY = {
   ],
 };
 
-/**
- * Before RBAC, the agent may deny a request that comes with a kubeconfig (see `KubeconfigCheck`). Pods, Kubernetes' components and root's
- * own kubectl never wait for that. Nor do tunnels, which check their grant themselves.
- */
-function authorization(webhookFile: string): string {
-  const groups = JSON.stringify(Object.keys(CLUSTER_ROLES).map(groupOf));
-  const webhook = {
-    connectionInfo: { type: "KubeConfigFile", kubeConfigFile: webhookFile },
-    subjectAccessReviewVersion: "v1",
-    matchConditionSubjectAccessReviewVersion: "v1",
-    matchConditions: [
-      { expression: `request.groups.exists(group, group in ${groups})` },
-      { expression: "!request.user.startsWith('grant:')" },
-      // kubectl first asks which kinds of object there are. If that is refused, it prints "unknown" in place of the reason.
-      {
-        expression:
-          "!has(request.nonResourceAttributes) || !request.nonResourceAttributes.path.matches('^/apis?(/|$)')",
-      },
-    ],
-    // The API server remembers the agent's answer for this long.
-    unauthorizedTTL: "1s",
-    timeout: "10s",
-    failurePolicy: "Deny",
-  };
-  const authorizers = [
-    { type: "Node", name: "node" },
-    { type: "Webhook", name: "revocations", webhook },
-    { type: "RBAC", name: "rbac" },
-  ];
-  return JSON.stringify({ apiVersion: SERVER_CONFIG, kind: "AuthorizationConfiguration", authorizers });
-}
-
 /** Returns the encryption configuration. The `identity` provider reads Secrets that were stored unencrypted, for example by k3s. */
 function encryption(secretKeys: readonly string[]): string {
   const keys = secretKeys.map((key) => ({
@@ -180,9 +151,9 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "encryption.json": encryption(spec.secretKeys),
       "admission.json": JSON.stringify(POD_SECURITY),
       "audit.json": JSON.stringify(AUDIT_POLICY),
-      "authorization.json": authorization(at("webhook.json")),
       "webhook.json": { kubeconfig: { user: "kube-apiserver" }, port: PORTS.kubeconfigCheck },
     },
+    watchedFiles: { "authorization.json": describeAuthorization(at("webhook.json"), spec.revokedPeople) },
     flags: {
       "encryption-provider-config": at("encryption.json"),
       "admission-control-config-file": at("admission.json"),
@@ -433,21 +404,28 @@ function addons({
 }
 
 /** Its flags must suit both Debian 12's vmagent 1.79 and Debian 13's 1.112. */
-function vmagent({ name, metrics, certificates }: BoxSpec): Program {
+function vmagent({ name, metrics, certificates, secret }: BoxSpec): Program {
   if (metrics === null) return { files: {}, flags: {} };
   const { url, site, login, authorities, proxy } = metrics;
   const at = (file: string): string => `${directoryOf("vmagent")}/${file}`;
   const tls = { ca_file: at("authority.pem"), cert_file: at("client.pem"), key_file: at("client.pem") };
+  const local = deriveMetricsLogin(secret);
   return {
     files: {
-      "scrapes.json": JSON.stringify(describeScrapes(name, tls), null, 2),
+      "scrapes.json": JSON.stringify(describeScrapes(name, tls, local), null, 2),
       "sent.json": JSON.stringify(SENT_SERIES),
       "authority.pem": certificates.root,
       "client.pem": { certificate: { user: "trivet:vmagent" } },
       ...(login && { password: login.password }),
       ...(authorities && { "receiver.pem": authorities }),
     },
-    environment: { remoteWrite_url: url, ...(proxy && { remoteWrite_proxyURL: proxy }) },
+    environment: {
+      remoteWrite_url: url,
+      ...(proxy && { remoteWrite_proxyURL: proxy }),
+      // Its port takes samples, and shows those of its targets.
+      httpAuth_username: local.username,
+      httpAuth_password: local.password,
+    },
     flags: {
       "envflag.enable": true,
       httpListenAddr: `127.0.0.1:${PORTS.vmagent}`,

@@ -20,8 +20,8 @@ const KUBELET_METRICS = ["(node|container)_(cpu_usage_seconds_total|memory_worki
 /** vmagent adds five series about each scrape, of which only `up` is worth its bytes. */
 export const SENT_SERIES = [{ action: "drop", source_labels: ["__name__"], regex: "scrape_.*" }];
 
-/** `tls` has the files with which vmagent logs in to the kubelet and the API server. */
-export function describeScrapes(box: string, tls: object): object {
+/** `tls` has the files with which vmagent logs in to the kubelet and the API server, and `login` is for the agent. */
+export function describeScrapes(box: string, tls: object, login: object): object {
   const own = (job: string, port: number, names: readonly string[]) => ({
     job_name: job,
     honor_timestamps: false,
@@ -64,8 +64,9 @@ export function describeScrapes(box: string, tls: object): object {
     metrics_path: "/metrics/resource",
     tls_config: { ...tls, server_name: box },
   };
+  const agent = { ...own("trivet", PORTS.agentMetrics, AGENT_METRICS), basic_auth: login };
   return {
     global: { scrape_interval: SCRAPE_INTERVAL },
-    scrape_configs: [own("trivet", PORTS.agentMetrics, AGENT_METRICS), kubelet, pods],
+    scrape_configs: [agent, kubelet, pods],
   };
 }

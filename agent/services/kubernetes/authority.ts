@@ -78,6 +78,14 @@ export function secretKeyId(key: string): string {
   return derive(Buffer.from(key, "hex"), [], ["secret key id"], 4).toString("hex");
 }
 
+/** Returns the login with which the agent and vmagent reach each other's ports on loopback. */
+export function deriveMetricsLogin(secret: string): Record<"username" | "password", string> {
+  return {
+    username: "trivet",
+    password: derive(Buffer.from(secret, "hex"), [], ["metrics"], 16).toString("hex"),
+  };
+}
+
 /** Returns the key that signs service account tokens, in PEM. */
 export function deriveServiceAccountKey(secret: string): string {
   return privateKeyPem(deriveKey(secret, "service accounts"));

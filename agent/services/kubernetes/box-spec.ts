@@ -106,7 +106,7 @@ const BOX_SPEC = object({
   /** The keys for Secrets. The first one encrypts. */
   secretKeys: shortList(KEY),
   hasAuditLog: v.boolean(),
-  /** No program gets these. They let `trivet kubeconfig` stamp a certificate even while the agent is down. */
+  /** With these, kubeconfigs are stamped and accepted even while the agent is down. Absent while they are unknown. */
   revokedPeople: v.optional(v.array(REVOKED_PERSON)),
   /** The API server's `--etcd-servers`. */
   datastore: shortList(ENDPOINT),

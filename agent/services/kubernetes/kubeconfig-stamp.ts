@@ -11,6 +11,10 @@ import type { RevokedPerson } from "./box-spec.ts";
  * under any name. A kubeconfig that no revocation concerns has no stamp, and neither has one from a release before stamps.
  */
 const PREFIX = "trivet:stamp:";
+/** A CEL expression may have 100,000 characters. */
+const TABLE_LENGTH_MAX = 90_000;
+/** Two stamps, and the punctuation around them and a name. */
+const ROW_LENGTH = 70;
 
 /** Returns the groups for a new kubeconfig of `user`. */
 export function stampedGroups(
@@ -26,6 +30,20 @@ export function stampedGroups(
 /** True if a revocation has ended the kubeconfig with this user and these groups. */
 export function isStale(user: string, groups: readonly string[], revoked: readonly RevokedPerson[]): boolean {
   return groups.find((group) => group.startsWith(PREFIX)) !== currentStamp(user, groups, revoked);
+}
+
+/** Returns `isStale` as a CEL expression about a SubjectAccessReview. If too many people are revoked for that, it is always true. */
+export function describeStaleness(revoked: readonly RevokedPerson[]): string {
+  const admin = groupOf("admin");
+  const stampsOf = (user: string) => [[], [admin]].map((groups) => currentStamp(user, groups, revoked) ?? "");
+  const names = [...new Set(revoked.map(({ name }) => name.toLowerCase()))];
+  // Check the size first, because the stamps take quadratic time.
+  if (names.reduce((sum, name) => sum + name.length + ROW_LENGTH, 0) > TABLE_LENGTH_MAX) return "true";
+  // The empty name stands for all other users. Its row also gives the table a type if nobody is revoked.
+  const table = JSON.stringify(Object.fromEntries(["", ...names].map((name) => [name, stampsOf(name)])));
+  const row = `${table}[?request.user.lowerAscii()].orValue(${JSON.stringify(stampsOf(""))})`;
+  const found = `request.groups.filter(group, group.startsWith('${PREFIX}')).join()`;
+  return `${found} != ${row}['${admin}' in request.groups ? 1 : 0]`;
 }
 
 function currentStamp(

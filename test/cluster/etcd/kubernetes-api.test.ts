@@ -1,6 +1,6 @@
 import { execFile } from "node:child_process";
 import { EventEmitter, once } from "node:events";
-import { readFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { createServer } from "node:https";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
@@ -11,10 +11,12 @@ import { markRestore } from "../../../agent/core/datastore/restore-mark.ts";
 import { AccessTokens } from "../../../agent/core/security/access-tokens.ts";
 import { retireAppTokens } from "../../../agent/core/security/stolen-tokens.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { replaceFileAt } from "../../../agent/platform/files/atomic-file.ts";
 import { systemRandom } from "../../../agent/platform/random.ts";
 import type { AddonContext } from "../../../agent/privileged/addons/addon.ts";
 import { serveMetrics, startMetrics } from "../../../agent/privileged/addons/metrics.ts";
 import { GROUP } from "../../../agent/privileged/addons/metrics-documents.ts";
+import { describeAuthorization } from "../../../agent/privileged/kubernetes-host/authorization.ts";
 import type { Release } from "../../../agent/services/apps/format/release.ts";
 import { AppController } from "../../../agent/services/apps/site/app-controller.ts";
 import { AppObjects } from "../../../agent/services/apps/site/app-objects.ts";
@@ -22,6 +24,7 @@ import { type AppState, changeState } from "../../../agent/services/apps/site/ap
 import { Takeovers } from "../../../agent/services/failover/lease.ts";
 import { type Mark, type RecordStore, writeRecords } from "../../../agent/services/failover/records.ts";
 import { PORTS } from "../../../agent/services/kubernetes/box-layout.ts";
+import { stampedGroups } from "../../../agent/services/kubernetes/kubeconfig-stamp.ts";
 import {
   KubeClient,
   KubeMirror,
@@ -44,6 +47,7 @@ import {
 } from "../../../agent/services/kubernetes/node/volumes/local-path.ts";
 import { eventually, quietLogger } from "../../harness/bus/bus-fixture.ts";
 import { ControlPlane, TOKEN } from "../../harness/control-plane.ts";
+import { freePorts } from "../../harness/free-ports.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
@@ -372,4 +376,59 @@ t.test("after a restore, an app runs its upgrade hooks again", async (t) => {
     state.good?.attempt === attempt ? state : null,
   );
   t.strictSame([retried.trouble, retried.unmigrated], [null, null]);
+});
+
+t.test("while the agent is down, only the kubeconfigs that have ended are refused", async (t) => {
+  const [closedPort] = await freePorts(1);
+  const webhook = join(datastore.directory, "webhook.json");
+  const clusters = [{ name: "agent", cluster: { server: `https://127.0.0.1:${closedPort}` } }];
+  const contexts = [{ name: "agent", context: { cluster: "agent" } }];
+  writeFileSync(webhook, JSON.stringify({ clusters, contexts, "current-context": "agent" }));
+  const config = join(datastore.directory, "authorization.json");
+  const configure = (revoked?: Parameters<typeof stampedGroups>[2]) =>
+    replaceFileAt(config, describeAuthorization(webhook, revoked));
+  await configure();
+  const server = await plane.startApiServer([`--etcd-servers=${etcd}`], `--authorization-config=${config}`);
+  // Kubernetes' own roles let every user read the version.
+  const works = async (user: string, groups: readonly string[]): Promise<boolean> => {
+    const nonResourceAttributes = { verb: "get", path: "/version" };
+    const spec = { user, groups: [...groups, "system:authenticated"], nonResourceAttributes };
+    const { body } = await server.ask("/apis/authorization.k8s.io/v1/subjectaccessreviews", { spec });
+    return JSON.parse(body).status.allowed;
+  };
+  const tryAll = (revoked: Parameters<typeof stampedGroups>[2]) =>
+    Promise.all([
+      works("Ana", stampedGroups("Ana", "view", revoked)),
+      works("Ana", stampedGroups("Ana", "admin", revoked)),
+      works("cy", stampedGroups("cy", "edit", revoked)),
+      works("cy", stampedGroups("cy", "admin", revoked)),
+    ]);
+  t.notOk(await works("cy", ["trivet:edit"]), "as long as the box does not know who has been revoked");
+
+  await configure([]);
+  await until(
+    "the server has reloaded its file",
+    DEADLINE_MS,
+    async () => (await works("cy", ["trivet:edit"])) || null,
+  );
+  t.strictSame(await tryAll([]), [true, true, true, true]);
+
+  const others = Array.from({ length: 1_000 }, (_, nth) => ({
+    grant: `${nth}`,
+    name: `leaver-${nth}`,
+    isAdmin: false,
+  }));
+  const revoked = [
+    { grant: "a", name: "ana", isAdmin: false },
+    { grant: "d", name: "di", isAdmin: true },
+    ...others,
+  ];
+  await configure(revoked);
+  await until(
+    "Ana's kubeconfig has ended",
+    DEADLINE_MS,
+    async () => !(await works("ana", ["trivet:view"])) || null,
+  );
+  t.strictSame(await tryAll([]), [false, false, true, false], "those from before the revocations");
+  t.strictSame(await tryAll(revoked), [true, true, true, true], "those from after them");
 });

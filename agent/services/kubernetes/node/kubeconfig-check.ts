@@ -4,6 +4,7 @@ import { createServer, type Server } from "node:https";
 import * as v from "valibot";
 import type { Context } from "../../../platform/async/context.ts";
 import { readAtMost } from "../../../platform/async/read-at-most.ts";
+import { pause } from "../../../platform/clock.ts";
 import { KubernetesAuthority } from "../authority.ts";
 import { PORTS } from "../box-layout.ts";
 import type { BoxSpec, RevokedPerson } from "../box-spec.ts";
@@ -13,6 +14,9 @@ const HOST = "127.0.0.1";
 const CONNECTIONS_MAX = 1_000;
 /** A review repeats the request's selectors, and the API server accepts 1 MiB of those. */
 const REVIEW_BYTES_MAX = 4 * 1024 * 1024;
+const POLL_MS = 250;
+/** The API server gives up after 10 s. */
+const POLLS_MAX = 32;
 const REVIEW = v.object({ spec: v.object({ user: v.string(), groups: v.array(v.string()) }) });
 
 interface KubeconfigCheckOptions extends Pick<Context, "scope" | "logger"> {
@@ -21,7 +25,7 @@ interface KubeconfigCheckOptions extends Pick<Context, "scope" | "logger"> {
 }
 
 /**
- * The authorization webhook that this box's API server asks about each request with a kubeconfig. It denies those that a revocation has
+ * The authorization webhook that this box's API server asks about a kubeconfig that may have ended. It denies those that a revocation has
  * ended (see `kubeconfig-stamp.ts`), and leaves all others to RBAC. Both ends have a certificate from Kubernetes' CA, so another program on
  * the box can neither answer in the agent's place, nor ask who has been revoked.
  */
@@ -55,6 +59,10 @@ export class KubeconfigCheck {
   async #review(request: IncomingMessage): Promise<object> {
     const body = await readAtMost(request, REVIEW_BYTES_MAX);
     const { user, groups } = v.parse(REVIEW, JSON.parse(String(body))).spec;
+    // A request waits for an agent that is starting, as it does for the datastore.
+    const { scope, revokedPeople } = this.#options;
+    for (let poll = 0; poll < POLLS_MAX && revokedPeople() === null; poll++)
+      await pause(scope.clock, POLL_MS, scope.signal);
     const reason = this.#findRefusal(user, groups);
     const status = reason === null ? { allowed: false } : { allowed: false, denied: true, reason };
     return { apiVersion: "authorization.k8s.io/v1", kind: "SubjectAccessReview", status };

@@ -4,8 +4,10 @@ import { createServer, get, type Server } from "node:http";
 import { unescape as decode } from "node:querystring";
 import { text } from "node:stream/consumers";
 import type { Settings } from "../../../core/config/settings.ts";
+import { isSameSecret, parseAuthorization } from "../../../core/security/access-tokens.ts";
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import { responseTo } from "../../../platform/async/http-response.ts";
+import { deriveMetricsLogin } from "../authority.ts";
 import { PORTS } from "../box-layout.ts";
 import { isMetricsTarget, type MetricsTarget, UNQUOTED } from "../box-spec.ts";
 import type { LoopContext } from "./reconciler.ts";
@@ -37,8 +39,9 @@ export class MetricsExport {
   /** True if vmagent has responded to the last check. */
   isRunning = false;
   readonly #options: LoopContext & MetricsSources & { readonly settings: Settings };
-  /** It needs no token, like kube-proxy's, because it has only metrics and is on loopback. */
   readonly #server: Server;
+  /** Loopback is not enough: any user of the box can reach it, and so can a web page in a browser there, by DNS rebinding. */
+  #login = { username: "", password: "" };
   /** Why vmagent cannot be started, or null. */
   #obstacle: string | null = null;
   /** How many requests have had each status, and when one last succeeded. Null while no metrics are to be sent. */
@@ -47,18 +50,20 @@ export class MetricsExport {
 
   constructor(options: LoopContext & MetricsSources & { readonly settings: Settings }) {
     this.#options = options;
-    this.#server = createServer((_request, response) =>
+    this.#server = createServer(({ headers }, response) => {
+      if (!isSameSecret(parseAuthorization(headers.authorization) ?? "", this.#login.password))
+        return void response.writeHead(401).end();
       options.readMetrics().then(
         (metrics) => response.writeHead(200, { "content-type": "text/plain; version=0.0.4" }).end(metrics),
         () => response.destroy(),
-      ),
-    );
+      );
+    });
     this.#server.maxConnections = 4;
     options.scope.defer(() => this.#stop());
   }
 
   /** Call this in each round. Returns what belongs into the `BoxSpec`. A wrong setting must not make the root program refuse all of that. */
-  reconcile(): MetricsTarget | null {
+  reconcile(secret: string): MetricsTarget | null {
     const { settings, enrolment, reconciler, clock } = this.#options;
     const url = settings.metricsTo === "off" ? null : settings.metricsTo;
     const target = url === null ? null : toTarget(new URL(url), enrolment(), settings.cluster);
@@ -67,6 +72,7 @@ export class MetricsExport {
       this.#stop();
       return null;
     }
+    this.#login = deriveMetricsLogin(secret);
     this.#progress ??= { counts: new Map(), sentMs: clock.nowMs() };
     if (!this.#server.listening)
       reconciler.ensure("serve metrics to vmagent", null, () =>
@@ -93,7 +99,15 @@ export class MetricsExport {
 
   async #check(): Promise<void> {
     const signal = AbortSignal.timeout(TIMEOUT_MS);
-    const sent = get({ host: "127.0.0.1", port: PORTS.vmagent, path: "/metrics", agent: false, signal });
+    const auth = `${this.#login.username}:${this.#login.password}`;
+    const sent = get({
+      host: "127.0.0.1",
+      port: PORTS.vmagent,
+      path: "/metrics",
+      auth,
+      agent: false,
+      signal,
+    });
     const metrics = await responseTo(sent, RESPONSE_BYTES_MAX)
       .then(text)
       .catch(() => null);
