@@ -12,7 +12,7 @@ import {
 
 import type { Cells, Transaction } from "./database.ts";
 import { addHistory, type OldVersion, pruneHistory, readValueAt, type SiteValue } from "./history.ts";
-import { type Move, Relations } from "./keys/relations.ts";
+import { type KeyChange, type Move, Relations } from "./keys/relations.ts";
 import type { Verified } from "./reports/views.ts";
 import type { Answer } from "./rows/doubles.ts";
 import type { Bookmark } from "./rows/job.ts";
@@ -56,6 +56,10 @@ export interface TableState {
   isAmbiguous: boolean;
   /** The columns of the key in which values of different types have looked alike, such as 1 and '1'. See `showKeys`. */
   mixed?: readonly string[];
+  /** True once all rows show their parents' spellings. See `Spellings`. */
+  isSpelled?: true | undefined;
+  /** What a transaction that is only partly applied has done to the keys that children refer to. */
+  keyChanges?: readonly KeyChange[] | undefined;
   /** The number of rows that are marked as doubles. */
   doubles?: number;
   /** What a person wants done with those rows, until that is done. */
@@ -96,7 +100,7 @@ export function problemOf({
   doubles = 0,
   values,
 }: TableState): string | null {
-  const ambiguity = `joins to ${table} may be wrong, because two of its rows show the same key: see "Joins" in docs/head-office.md`;
+  const ambiguity = `joins to ${table} may be wrong, because head office cannot match some of its keys: see "Joins" in docs/head-office.md`;
   const doubt = `head office may count ${count(doubles, "row")} of ${table} twice: see "Rows that may count twice" in docs/head-office.md`;
   const lack = `the large values of ${table} do not reach head office until the site has a newer release of Trivet`;
   const others = [doubles > 0 && doubt, isAmbiguous && ambiguity, values === "unavailable" && lack];

@@ -16,8 +16,14 @@ const LOOKALIKES = [
   ["x'00'", "char(0)", "''", "x''", "'null'", "NULL", "NULL"],
   ["9223372036854775807", "9223372036854775806", "'9223372036854775807'", "-9223372036854775808"],
   ["'2027-01-04'", "'2027-01-04 00:00:00'", "'2027-01-04T00:00Z'", "20270104"],
-  ["'a'", "'A'", "x'61'", "printf('%.200c', 'a')", "CAST(printf('%.200c', 'a') AS BLOB)"],
+  ["'a'", "'A'", "'a '", "x'61'", "printf('%.200c', 'a')", "CAST(printf('%.200c', 'a') AS BLOB)"],
 ];
+/** Each collation has ways to write a key that it takes for the same. */
+const SPELLINGS: Readonly<Record<string, readonly string[]>> = {
+  BINARY: ["?"],
+  NOCASE: ["?", "upper(?)", "lower(?)"],
+  RTRIM: ["?", "? || ' '", "rtrim(?)"],
+};
 const ROUNDS = parameter("ROUNDS", 1);
 
 /** Returns a function that draws one value as SQL. */
@@ -91,6 +97,50 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       t.strictSame([await total(), shop.problem], [["2 9"], null]);
     });
 
+    await t.test("a foreign key shows its parent's spelling, also in a purged row", async (t) => {
+      const shop = await open(t, "item", "sold");
+      shop.header = { keepPurged: ["item", "sold"] };
+      shop.sliceMs = 60_000;
+      const joined = async () => {
+        await shop.settle();
+        return shop.rows("SELECT sku, sum(cents) FROM item JOIN sold USING (sku) GROUP BY sku ORDER BY 2");
+      };
+      await shop.execute(
+        "CREATE TABLE item (sku TEXT COLLATE NOCASE PRIMARY KEY, ean TEXT COLLATE RTRIM UNIQUE)",
+        "CREATE TABLE sold (id INTEGER PRIMARY KEY, sku TEXT REFERENCES item, ean TEXT REFERENCES item (ean), cents INT)",
+        "INSERT INTO item VALUES ('Tea', '40')",
+      );
+      await shop.settle();
+      await shop.execute(
+        "INSERT INTO sold VALUES (1, 'TEA', '40 ', 1), (2, 'tea', '40', 2), (3, 'Tea', NULL, 4)",
+      );
+      await shop.execute("DELETE FROM sold WHERE id = 2");
+      t.strictSame(await joined(), ["Tea 7"]);
+      t.strictSame(await shop.rows("SELECT sum(cents) FROM item JOIN sold USING (ean)"), ["3"]);
+      t.strictSame(await shop.rows("SELECT _odd FROM sold WHERE id = 2"), ['{"sku":"tea"}']);
+      await shop.execute("UPDATE item SET sku = 'TEA'");
+      t.strictSame([await joined(), shop.problem], [["TEA 7"], null]);
+      await shop.execute("UPDATE item SET ean = '40  '");
+      await shop.settle();
+      t.strictSame(await shop.rows("SELECT count(*) FROM item JOIN sold USING (ean) WHERE id = 1"), ["1"]);
+    });
+
+    await t.test("another spelling in a column that two foreign keys share is a problem", async (t) => {
+      const shop = await open(t, "brand", "model", "unit");
+      await shop.execute(
+        "CREATE TABLE brand (name TEXT COLLATE NOCASE PRIMARY KEY)",
+        "CREATE TABLE model (brand TEXT REFERENCES brand, n INT, PRIMARY KEY (brand, n))",
+        "CREATE TABLE unit (id INTEGER PRIMARY KEY, brand TEXT, n INT, FOREIGN KEY (brand, n) REFERENCES model)",
+        "INSERT INTO brand VALUES ('Acme')",
+        "INSERT INTO model VALUES ('Acme', 1)",
+      );
+      await shop.settle();
+      t.equal(shop.problem, null);
+      await shop.execute("INSERT INTO model VALUES ('ACME', 1)");
+      await shop.settle();
+      t.match(shop.problem, "joins to brand may be wrong");
+    });
+
     if (engine === "PostgreSQL")
       await t.test("two ways to write one time, as keys of a parent, are a problem", async (t) => {
         const shop = await open(t, "shift", "tip");
@@ -118,7 +168,10 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
             string,
           ];
           const key = types.map((_, part) => `k${part}`);
-          const columns = types.map((type, part) => `k${part} ${type}`);
+          const collation = Object.keys(SPELLINGS)[(seed + nth) % 3] ?? "";
+          const columns = types.map((type, part) => `k${part} ${type} COLLATE ${collation}`);
+          const respell = (column: string) =>
+            `iif(typeof(${column}) = 'text', ${rng.pick(SPELLINGS[collation] ?? []).replace("?", column)}, ${column})`;
           const draw = valuesFrom(rng);
           let serial = 0;
           const some = () => `rowid % 7 = ${rng.below(7)}`;
@@ -131,7 +184,8 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
             () => add().replace("IGNORE", "REPLACE"),
             () => `INSERT OR IGNORE INTO ${parent} VALUES (${key.map(draw)}, ${rng.below(serial)}, 1)`,
             () => `REPLACE INTO ${parent} VALUES (${key.map(draw)}, ${rng.below(serial)}, 2)`,
-            () => `INSERT INTO ${child} SELECT NULL, ${key}, ${1 + rng.below(9)} FROM ${parent}`,
+            () => `INSERT INTO ${child} SELECT NULL, ${key.map(respell)}, ${1 + rng.below(9)} FROM ${parent}`,
+            () => `UPDATE ${parent} SET k0 = ${respell("k0")} WHERE ${some()}`,
             () => `UPDATE ${parent} SET cents = cents + 1 WHERE ${some()}`,
             () => `UPDATE OR IGNORE ${parent} SET ${rng.pick(key)} = ${draw()} WHERE ${some()}`,
             () => `DELETE FROM ${parent} WHERE ${some()}`,
@@ -162,7 +216,7 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
               t.strictSame(
                 await shop.rows(sql),
                 await shop.ownRows(sql),
-                `${types}, after ${moment}: ${sql}`,
+                `${types} ${collation}, after ${moment}: ${sql}`,
               );
           }
         }

@@ -10,7 +10,7 @@ import { type Move, targetOf } from "./relations.ts";
 import { moveChildren, showing, shownIn } from "./substitutes.ts";
 
 /** See `SiteWork`. */
-interface Work {
+export interface Work {
   readonly stream: SiteStream;
   readonly tables: OpenTables;
   withTable(state: TableState, act: (table: FleetTable, source: Source) => Promise<void>): Promise<void>;

@@ -23,6 +23,9 @@ export interface Move {
   readonly before: number;
 }
 
+/** What has happened to a key that a table's children may refer to. */
+export type KeyChange = "left" | "taken";
+
 /** What `Relations` needs of a `TableState`. */
 interface Table {
   readonly table: string;

@@ -10,7 +10,7 @@ import {
 } from "../../../core/store/data/row-change.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { ColumnType } from "../database.ts";
-import { toBlobLiteral, toCell } from "../rows/columns.ts";
+import { isNumberType, toBlobLiteral, toCell } from "../rows/columns.ts";
 import type { Source } from "../rows/source.ts";
 import type { RowVersion } from "../rows/stored-row.ts";
 
@@ -74,8 +74,8 @@ export function showKeys(
     const literal = relations.isMixed(table, column) ? toLiteral(value) : null;
     const distinct = literal ?? toPlain(value);
     const type = typeOfColumn(column);
-    const isForNumbers = type === "integer" || type === "real" || type === "numeric";
-    if (isForNumbers && toCell(distinct, type) === undefined) shown.set(column, toNumber(distinct));
+    if (type && isNumberType(type) && toCell(distinct, type) === undefined)
+      shown.set(column, toNumber(distinct));
     else if (literal !== null) shown.set(column, literal);
   }
   return shown;

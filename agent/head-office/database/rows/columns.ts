@@ -60,6 +60,10 @@ export function columnTypeOf(declared: string): ColumnType {
   return TYPE_RULES.find(([pattern]) => pattern.test(declared))?.[1] ?? "text";
 }
 
+export function isNumberType(type: ColumnType | null | undefined): boolean {
+  return type === "integer" || type === "real" || type === "numeric";
+}
+
 /** Returns the cell that holds `value` exactly, or undefined if a column of this type cannot. SQLite lets any column have any value. */
 export function toCell(value: PlainValue, type: ColumnType): Cell | undefined {
   if (value === null) return null;

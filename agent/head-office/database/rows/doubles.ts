@@ -2,6 +2,7 @@ import { hash } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { Cells, Transaction } from "../database.ts";
+import { foldKey } from "../keys/collations.ts";
 import { shownIn } from "../keys/substitutes.ts";
 import type { RowPlace } from "./job.ts";
 import type { Source } from "./source.ts";
@@ -52,7 +53,7 @@ export function mayHaveReturned(source: Source, former: RowVersion, arrived: Row
       ({ parent, columns }) =>
         source.isSure(parent) &&
         columns.some((column) => former.shown.has(column)) &&
-        !isDeepStrictEqual(shownIn(former, columns), shownIn(arrived, columns)),
+        foldKey(shownIn(former, columns)) !== foldKey(shownIn(arrived, columns)),
     );
   if (hasOtherParent) return false;
   // After a restore, an insert is a new sale, however much it resembles one that is gone.

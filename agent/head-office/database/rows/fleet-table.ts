@@ -310,6 +310,7 @@ export class FleetTable {
       const change =
         Number(!row.isDeleted && isDouble(row)) - Number(row.stored !== null && isDouble(row.stored));
       if (change !== 0) this.#sourceOf(row).onDoubles(change);
+      this.#sourceOf(row).onWritten(row);
     }
     await this.#transaction.queryEach(
       (v) => `DELETE FROM ${this.sqlName} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,

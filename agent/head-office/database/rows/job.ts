@@ -16,6 +16,7 @@ const PASSES = [
   "rekey",
   "doubt",
   "refit",
+  "respell",
 ] as const;
 export type Pass = (typeof PASSES)[number];
 

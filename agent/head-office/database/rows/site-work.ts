@@ -3,6 +3,7 @@ import { isDeepStrictEqual } from "node:util";
 import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import type { Batch } from "../../../services/fleet/private-message.ts";
 import { cascade } from "../keys/cascade.ts";
+import type { Spellings } from "../keys/spellings.ts";
 import type { SiteStream, SiteTransaction, TableState } from "../site-stream.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";
 import { FleetTable } from "./fleet-table.ts";
@@ -29,13 +30,15 @@ export class SiteWork {
   readonly tables: OpenTables;
   readonly stream: SiteStream;
   readonly batch: Batch;
+  readonly spellings: Spellings;
   readonly #history: readonly Span[];
   readonly #keptTables: ReadonlySet<string>;
 
-  constructor(tables: OpenTables, stream: SiteStream, batch: Batch) {
+  constructor(tables: OpenTables, stream: SiteStream, batch: Batch, spellings: Spellings) {
     this.tables = tables;
     this.stream = stream;
     this.batch = batch;
+    this.spellings = spellings;
     this.#history = stream.historyOf(batch);
     this.#keptTables = new Set(batch.keepPurged.map(asciiLowerCase));
   }
@@ -65,6 +68,7 @@ export class SiteWork {
       knowsAllRows: state.followed?.wasComplete === true && !state.hasNewKey,
       hasNewKey: state.hasNewKey,
       isSure: (other) => this.#keptTables.has(other) && !this.stream.stateOf(other).doubles,
+      onWritten: (row) => this.spellings.note(state, row),
       onDoubles(change) {
         state.doubles = (state.doubles ?? 0) + change;
       },
@@ -116,20 +120,20 @@ export class SiteWork {
         next = this.#redirect(state, table, state.schema);
       });
       if (isDeepStrictEqual(next, state.schema)) continue;
-      if (!(await this.#run(state, "redirect", (table, _, job) => this.adopt(state, table, next, job))))
+      if (!(await this.run(state, "redirect", (table, _, job) => this.adopt(state, table, next, job))))
         return false;
     }
     for (const state of this.stream.tables) {
       const links = this.stream.relations.from(state.table);
       const indexed = links.length > 0 ? hash("sha256", JSON.stringify(links), "base64url") : null;
       const isOutdated = indexed !== null && indexed !== state.indexed;
-      if (isOutdated && !(await this.#run(state, "index", indexReferences))) return false;
+      if (isOutdated && !(await this.run(state, "index", indexReferences))) return false;
       if (!this.tables.isRefused(state)) state.indexed = indexed;
     }
     for (const state of this.stream.tables) {
       const { answer } = state;
       if (answer === undefined) continue;
-      if (!(await this.#run(state, "settle", (table, source, job) => settle(table, source, answer, job))))
+      if (!(await this.run(state, "settle", (table, source, job) => settle(table, source, answer, job))))
         return false;
       if (!this.tables.isRefused(state)) Object.assign(state, { answer: undefined, doubles: 0 });
     }
@@ -163,7 +167,7 @@ export class SiteWork {
     for (const pass of ["leave", "return"] as const)
       for (const state of this.stream.tables) {
         if (state.followed?.pending[0] !== pass || this.tables.isRefused(state)) continue;
-        if (!(await this.#run(state, pass, passes[pass]))) return false;
+        if (!(await this.run(state, pass, passes[pass]))) return false;
         state.followed.pending.shift();
         if (this.tables.isOverdue()) return false;
       }
@@ -242,7 +246,8 @@ export class SiteWork {
     return withRedirects(schema, declared);
   }
 
-  async #run(state: TableState, pass: Pass, act: Act): Promise<boolean> {
+  /** Runs a pass that no single message has caused. */
+  async run(state: TableState, pass: Pass, act: Act): Promise<boolean> {
     const job = new Job(pass, state.bookmark, this.tables.now, this.tables.isOverdue);
     await this.withTable(state, (table, source) => act(table, source, job));
     state.bookmark = job.bookmark;

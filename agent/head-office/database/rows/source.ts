@@ -1,6 +1,6 @@
 import type { Move, Relations } from "../keys/relations.ts";
 import type { Layout } from "./site-schema.ts";
-import type { Span } from "./stored-row.ts";
+import type { Span, StoredRow } from "./stored-row.ts";
 
 /** Where a change comes from. */
 export interface Source {
@@ -33,6 +33,8 @@ export interface Source {
   readonly hasNewKey: boolean;
   /** True if head office keeps that table's purged rows, and none of them may be a double. */
   readonly isSure: (table: string) => boolean;
+  /** Called for each row that is written. */
+  readonly onWritten: (row: StoredRow) => void;
   /** Called with the change in the number of rows that are marked as doubles. */
   readonly onDoubles: (change: number) => void;
   /** Called if a row has arrived without its insert. */

@@ -32,7 +32,7 @@ export interface RowVersion {
   events: readonly RowEvent[];
   /** The values that are not NULL, by the name of their column at head office. */
   values: ReadonlyMap<string, PlainValue>;
-  /** The substitutes that columns show in place of `values`. See `substitutes.ts`. A current row has only those of `showKeys`. */
+  /** The substitutes that columns show in place of `values`. See `substitutes.ts`. A current row has only those of `showKeys` and `Spellings`. */
   shown: ReadonlyMap<string, PlainValue>;
   /** True if another row has taken this one's key. */
   isDisplaced: boolean;

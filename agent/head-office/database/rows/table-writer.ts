@@ -4,6 +4,7 @@ import { count } from "../../../platform/text/count.ts";
 import type { Batch, SentMessage } from "../../../services/fleet/private-message.ts";
 import { storable } from "../database.ts";
 import { cascade } from "../keys/cascade.ts";
+import { Spellings } from "../keys/spellings.ts";
 import type { SiteEvent } from "../schema.ts";
 import type { SiteStream, TableState } from "../site-stream.ts";
 import { tableNameOf } from "./columns.ts";
@@ -62,7 +63,8 @@ export class TableWriter {
     batch: Batch,
     messages: readonly SentMessage[],
   ): Promise<readonly SentMessage[]> {
-    const work = new SiteWork(this.#tables, stream, batch);
+    const spellings = this.#works.get(stream)?.spellings ?? new Spellings(stream);
+    const work = new SiteWork(this.#tables, stream, batch, spellings);
     this.#works.set(stream, work);
     if (!(await this.#catchUp(work))) return messages;
     for (const [nth, message] of messages.entries()) {
@@ -83,6 +85,8 @@ export class TableWriter {
       if (!(await cascade(work))) this.#behind.add(stream);
       const { timeline, backlog, isPartial } = work.batch;
       const isHeld = stream.enter(timeline)?.state.isHeld;
+      const isWhole = !isHeld && !this.#behind.has(stream);
+      if (!(await work.spellings.finish(work, isWhole))) this.#behind.add(stream);
       stream.wantedValues = await exchangeValues(work, backlog === 0 && !isPartial && !isHeld);
       for (const state of stream.tables) state.question = findQuestion(state, work.batch);
     }
@@ -178,6 +182,7 @@ export class TableWriter {
       problem: null,
       snapshot: exists ? { since: id, rows: 0 } : null,
     });
+    work.spellings.distrust(state);
     state.firstReset ??= id;
     state.sinceReset ??= "no keys reused";
     const dropped = [...after.dropped].filter((column) => before.types.has(column));

@@ -1,0 +1,32 @@
+import type { PlainValue } from "../../../core/store/data/row-change.ts";
+import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
+
+/** SQLite's collations. A site has no others, and does not say which one a key has. */
+
+function toText(value: PlainValue): string {
+  if (typeof value === "string") return value;
+  // NUL keeps these apart from any plain text.
+  return value !== null && "hex" in value ? `\0${Buffer.from(value.hex, "hex").toString("latin1")}` : "\0";
+}
+
+function trimSpaces(text: string): string {
+  let end = text.length;
+  while (text[end - 1] === " ") end -= 1;
+  return text.slice(0, end);
+}
+
+/** True if NOCASE or RTRIM takes two texts for the same. */
+export function isAlike(one: PlainValue, other: PlainValue): boolean {
+  return [asciiLowerCase, trimSpaces].some((fold) => fold(toText(one)) === fold(toText(other)));
+}
+
+/** Returns a text that is the same for all keys whose values are alike. */
+export function foldKey(key: readonly PlainValue[]): string {
+  return JSON.stringify(key.map((value) => trimSpaces(asciiLowerCase(toText(value)))));
+}
+
+/** Returns SQL whose result is the same for all texts that are alike, and for a few others. */
+export function foldSql(sql: string): string {
+  // In a Turkish locale, PostgreSQL takes the dot from I.
+  return `replace(lower(replace(${sql}, 'I', 'i')), ' ', '')`;
+}

@@ -1,0 +1,136 @@
+import { isDeepStrictEqual } from "node:util";
+import { keyOf, type PlainValue } from "../../../core/store/data/row-change.ts";
+import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import type { FleetTable } from "../rows/fleet-table.ts";
+import type { Source } from "../rows/source.ts";
+import { isCurrent, type RowVersion, type StoredRow } from "../rows/stored-row.ts";
+import { foldKey, foldSql, isAlike } from "./collations.ts";
+import type { Link } from "./relations.ts";
+import { shownIn } from "./substitutes.ts";
+
+type Key = readonly PlainValue[];
+
+export function valuesIn({ values }: RowVersion, columns: readonly string[]): Key {
+  return columns.map((column) => values.get(column) ?? null);
+}
+
+/** Finds the rows that one site's foreign key refers to. */
+export class Parents {
+  /** The columns that it refers to. */
+  readonly columns: readonly string[];
+  readonly source: Source;
+  readonly #table: FleetTable;
+  readonly #link: Link;
+
+  constructor(table: FleetTable, source: Source, link: Link) {
+    this.columns = link.unique ?? source.layout.key;
+    this.source = source;
+    this.#table = table;
+    this.#link = link;
+  }
+
+  /** Resolves with those `children` that may not join their parent as they are. */
+  async findUnmatched(children: readonly StoredRow[]): Promise<readonly StoredRow[]> {
+    const parentsOf = await this.#lookUp(children, (sql) => sql);
+    const { columns } = this.#link;
+    return children.filter((child) => {
+      const joined = parentsOf(child).filter((parent) =>
+        isDeepStrictEqual(shownIn(parent, this.columns), shownIn(child, columns)),
+      );
+      return !joined.some((parent) => this.#hiddenTypes(parent).length === 0);
+    });
+  }
+
+  /** Resolves with a function that returns the rows which one of these `children` may mean, in another spelling. */
+  async findAlike(children: readonly StoredRow[]): Promise<(child: StoredRow) => readonly StoredRow[]> {
+    const parentsOf = await this.#lookUp(children, foldSql);
+    return (child) => {
+      const wanted = valuesIn(child, this.#link.columns);
+      const all = parentsOf(child);
+      const alike = all.filter((parent) =>
+        valuesIn(parent, this.columns).every((value, nth) => {
+          const own = wanted[nth] ?? null;
+          const type = this.#typeIn(parent, nth);
+          const isText = type === "t" || (type === "b" && typeof value !== "string");
+          return isText ? isAlike(value, own) : isDeepStrictEqual(value, own);
+        }),
+      );
+      const joined = alike.filter((parent) =>
+        isDeepStrictEqual(shownIn(parent, this.columns), shownIn(child, this.#link.columns)),
+      );
+      // Only literals tell whether the child means the blob x'61', or the text 'A'.
+      for (const column of alike.length > 1 ? joined.flatMap((parent) => this.#hiddenTypes(parent)) : [])
+        this.source.onMixed(column);
+      if (joined.length > 0) return joined.slice(0, 1);
+      const texts = alike.filter((parent) => !this.#isOtherType(parent, child));
+      const same = texts.filter((parent) => isDeepStrictEqual(valuesIn(parent, this.columns), wanted));
+      return same.length > 0 ? same : texts;
+    };
+  }
+
+  /** See `RowKey.types`. */
+  #typeIn({ keyTypes }: StoredRow, nth: number): string {
+    return (this.#link.unique ? undefined : keyTypes?.[nth]) ?? "t";
+  }
+
+  /** Returns the columns in which the parent has a number or a blob that looks like a text. */
+  #hiddenTypes(parent: StoredRow): readonly string[] {
+    const { table, layout, relations } = this.source;
+    return this.columns.filter((column, nth) => {
+      const isForText = ["text", "blob"].includes(layout.types.get(column) ?? "");
+      const type = this.#typeIn(parent, nth);
+      const isHidden = type === "b" || (type === "n" && isForText);
+      return isHidden && typeof parent.values.get(column) === "string" && !relations.isMixed(table, column);
+    });
+  }
+
+  /** True if the parent has a number or a blob where the child shows something else, and so has a text. */
+  #isOtherType(parent: StoredRow, child: StoredRow): boolean {
+    const own = shownIn(child, this.#link.columns);
+    return shownIn(parent, this.columns).some(
+      (value, nth) =>
+        this.#typeIn(parent, nth) !== "t" &&
+        typeof parent.values.get(this.columns[nth] ?? "") === "string" &&
+        !isDeepStrictEqual(value, own[nth]),
+    );
+  }
+
+  /** Reads the rows whose keys equal those of `children`, once `fold` is applied. A current child can have only a current parent. */
+  async #lookUp(
+    children: readonly StoredRow[],
+    fold: (sql: string) => string,
+  ): Promise<(child: StoredRow) => readonly StoredRow[]> {
+    const keys = children.map((child) => valuesIn(child, this.#link.columns));
+    const found: StoredRow[] = [];
+    const wanted = new Set(keys.map(foldKey));
+    const foldOf = (parent: StoredRow): string => foldKey(valuesIn(parent, this.columns));
+    if (keys.length > 0)
+      for await (const page of this.#table.pages(this.source.site, this.#condition(keys, fold)))
+        found.push(...page.filter((parent) => wanted.has(foldOf(parent))));
+    const byKey = Map.groupBy(found, foldOf);
+    return (child) =>
+      (byKey.get(foldKey(valuesIn(child, this.#link.columns))) ?? []).filter(
+        (parent) => isCurrent(parent) || !isCurrent(child),
+      );
+  }
+
+  /** Returns a condition that holds for the rows with these keys, and perhaps for others. */
+  #condition(keys: readonly Key[], fold: (sql: string) => string): string {
+    const isAmong = (sql: string, texts: readonly string[]): string =>
+      `${fold(sql)} IN (${[...new Set(texts)].map((text) => fold(quoteText(text)))})`;
+    if (this.#link.unique) {
+      // No index has these columns, so the database must do the search.
+      const nth = this.columns.findIndex((column) => this.#table.typeOf(column) === "text");
+      const texts = keys.map((key) => key[nth]).filter((value) => typeof value === "string");
+      return texts.length === 0 ? "false" : isAmong(quoteName(this.columns[nth] ?? ""), texts);
+    }
+    const texts = keys.map((key) => {
+      const row = Object.fromEntries(key.map((value, nth) => [`k${nth}`, value]));
+      return keyOf(row, row);
+    });
+    if (fold !== foldSql) return isAmong("_key", texts);
+    const hasBytes = keys.flat().some((value) => typeof value !== "string");
+    // A long key is hashed, and bytes are in hexadecimal.
+    return `${isAmong("_key", texts)} OR _key NOT LIKE '[%'${hasBytes ? ` OR _key LIKE '%"hex"%'` : ""}`;
+  }
+}
