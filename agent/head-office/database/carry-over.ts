@@ -57,11 +57,12 @@ async function copyOwnTable({ from, to }: Ends, table: string): Promise<void> {
     const payload = cellOf("payload");
     return `coalesce(${cellOf(name)}, CASE WHEN ${to.dialect.toJson(payload)} IS NULL THEN ${to.dialect.toBytes(payload)} END)`;
   });
+  const pageRows = table === "trivet_old_value" ? 1 : PAGE_ROWS;
   // The reports of a collector that has run here before.
   await to.query(`DELETE FROM ${table}`);
   for (let after: Cells[number] | undefined = "0"; after !== undefined;) {
     const page = await from.query(
-      `SELECT rowid, ${names} FROM ${table} WHERE rowid > ${after} ORDER BY rowid LIMIT ${PAGE_ROWS}`,
+      `SELECT rowid, ${names} FROM ${table} WHERE rowid > ${after} ORDER BY rowid LIMIT ${pageRows}`,
     );
     await to.queryEach(
       (v) => `INSERT INTO ${table} (${names}) OVERRIDING SYSTEM VALUE SELECT ${cells} FROM ${v}`,

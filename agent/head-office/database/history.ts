@@ -81,9 +81,8 @@ export async function pruneHistory(
   if (sites.length === 0) return;
   // The extra day covers the time between `trivet site rekey` and the collector's work.
   const oldest = new Date(Date.parse(now) - (HISTORY_DAYS + 1) * DAY_MS).toISOString();
-  await query(
-    `DELETE FROM trivet_history WHERE site IN (${sites.map(quoteText)}) AND replaced_at < '${oldest}'`,
-  );
+  for (const table of ["trivet_history", "trivet_old_value"])
+    await query(`DELETE FROM ${table} WHERE site IN (${sites.map(quoteText)}) AND replaced_at < '${oldest}'`);
 }
 
 function replacedSince(site: string, name: string, time: string): string {

@@ -6,7 +6,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { type Batch, type Receipt, type SentMessage, STORED } from "../../services/fleet/private-message.ts";
 import { type Cells, storable, storableJson, type Transaction } from "./database.ts";
 import { replaceKey, type SiteKeys } from "./replace-key.ts";
-import type { Writing } from "./rows/fleet-table.ts";
+import type { Sized, Writing } from "./rows/fleet-table.ts";
 import { OpenTables, type Refusals } from "./rows/open-tables.ts";
 import { TableWriter } from "./rows/table-writer.ts";
 import { addEvents } from "./schema.ts";
@@ -107,7 +107,7 @@ export class Intake {
       this.#count(site, [content]);
   }
 
-  #count(site: string, cells: Cells): void {
+  #count(site: string, cells: readonly Sized[]): void {
     const bytes = cells.reduce((sum, cell) => sum + (cell?.length ?? 0), ROW_BYTES);
     this.#bytes.set(site, this.bytesOf(site) + bytes);
   }

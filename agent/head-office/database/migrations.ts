@@ -84,7 +84,7 @@ export const MIGRATIONS: readonly Migration[] = [
     convert: convertToVersion2,
   },
   {
-    statements: ({ types: { integer, blob }, serialKey }) => [
+    statements: ({ types: { integer, blob, time }, serialKey }) => [
       // See `doubles.ts`.
       `CREATE TABLE trivet_purge (site text, name text, began ${integer}, digest text, born ${integer}, key text NOT NULL,
       PRIMARY KEY (site, name, began, digest, born))`,
@@ -94,11 +94,16 @@ export const MIGRATIONS: readonly Migration[] = [
       is_stored ${integer} NOT NULL DEFAULT 0, UNIQUE (site, name, born, field))`,
       "CREATE INDEX trivet_value_wanted ON trivet_value (site, name, id) WHERE asked IS NOT NULL",
       `CREATE TABLE trivet_part (value ${integer}, start ${integer}, bytes ${blob} NOT NULL, PRIMARY KEY (value, start))`,
+      // See `old-values.ts`.
+      `CREATE TABLE trivet_old_value (id ${serialKey}, site text NOT NULL, name text NOT NULL, key text NOT NULL, born ${integer} NOT NULL,
+      field text NOT NULL, replaced_at ${time} NOT NULL, bytes ${blob})`,
+      "CREATE INDEX trivet_old_value_by_site ON trivet_old_value (site, replaced_at)",
     ],
     adds: {
       trivet_purge: "site name began digest born key",
       trivet_value: "id site name born field key place asked digest received is_stored",
       trivet_part: "value start bytes",
+      trivet_old_value: "id site name key born field replaced_at bytes",
     },
     convert: convertToVersion3,
   },

@@ -154,7 +154,8 @@ export class OfficeStore {
         );
       }
       // A person may have made room for what was refused. Only a snapshot can show that.
-      if (state.problem !== null) state.isStale = true;
+      if (state.problem !== null || state.loss !== undefined) state.isStale = true;
+      state.loss = undefined;
       state.isAmbiguous = false;
       state.answer = answer ?? state.answer;
       state.check ??= { buckets: [], repaired: 0 };

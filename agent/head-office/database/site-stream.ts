@@ -87,6 +87,8 @@ export interface TableState {
   verified: Verified | null;
   /** Why the rows may be incomplete. The next snapshot may solve that. */
   problem: string | null;
+  /** What head office lacks and no snapshot can bring, until a person has run `trivet fleet verify`. */
+  loss?: string | undefined;
   /** Null unless the work on a message was interrupted. */
   bookmark: Bookmark | null;
 }
@@ -95,6 +97,7 @@ export interface TableState {
 export function problemOf({
   table,
   problem,
+  loss,
   question,
   isAmbiguous,
   doubles = 0,
@@ -104,7 +107,7 @@ export function problemOf({
   const doubt = `head office may count ${count(doubles, "row")} of ${table} twice: see "Rows that may count twice" in docs/head-office.md`;
   const lack = `the large values of ${table} do not reach head office until the site has a newer release of Trivet`;
   const others = [doubles > 0 && doubt, isAmbiguous && ambiguity, values === "unavailable" && lack];
-  return problem ?? question ?? others.find((each) => each !== false) ?? null;
+  return problem ?? loss ?? question ?? others.find((each) => each !== false) ?? null;
 }
 
 export interface TimelineState {

@@ -53,6 +53,7 @@ const DIALECT: Dialect = {
 };
 
 export interface SqliteFile extends Database {
+  close(): Promise<void>;
   /** Closes the file, and renames it, so that nobody takes it for the current one. Resolves with its new path. */
   retire(): Promise<string>;
 }
@@ -85,6 +86,10 @@ export async function openSqliteFile(path: string): Promise<SqliteFile> {
           if (connection.isTransaction) run("ROLLBACK");
         }
       }),
+    async close() {
+      connection.close();
+      await lock.release();
+    },
     async retire() {
       run(CHECKPOINT);
       connection.close();

@@ -7,7 +7,8 @@ const SQLITE_PHOTO = "nullif(lower(hex(photo)), '')";
 
 for (const [engine, database] of Object.entries(await openDatabases(t)))
   await t.test(engine, async (t) => {
-    const office = new OfficeStore(database, "shop", systemClock);
+    let wallMs = Date.now();
+    const office = new OfficeStore(database, "shop", { ...systemClock, wallMs: () => wallMs });
     const photo = engine === "SQLite" ? SQLITE_PHOTO : "encode(photo, 'hex')";
     let sites = 0;
     /** `isEqual` settles, and compares the current rows at both ends. */
@@ -77,7 +78,62 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       t.strictSame(await rows("photo IS NULL"), ["1 - -"], "it does not get the next row's value");
     });
 
-    await t.test("so is a site that cannot send them, until it is updated", async (t) => {
+    /** Returns a function that undoes what the site has sent since this call. */
+    const loseKey = (shop: WiredSite) => {
+      const theft = { sinceMs: ++wallMs, staying: [], tokenRevision: null };
+      return async () => {
+        wallMs += 1;
+        shop.keys = { keyId: "second", replaced: [{ keyId: "first", theft }] };
+        while (!(await office.replaceKey(shop.site, shop.keys, 0)));
+      };
+    };
+
+    await t.test("undoing a theft brings back the large values of that time", async (t) => {
+      const { shop, rows } = await open(t);
+      const add = (id: number) =>
+        `INSERT INTO item VALUES (${id}, ${id}, randomblob(66000), hex(randomblob(33000)))`;
+      await shop.execute(...[1, 2, 3, 4, 5, 6].map(add));
+      await shop.settle();
+      await shop.execute("DELETE FROM item WHERE id = 1");
+      await shop.settle();
+      const before = await rows("true");
+      const undo = loseKey(shop);
+      await shop.execute(
+        add(1),
+        "DELETE FROM item WHERE id = 2",
+        "UPDATE item SET photo = randomblob(66000) WHERE id = 3",
+        "UPDATE item SET photo = x'00', note = hex(randomblob(40000)) WHERE id = 4",
+        "UPDATE item SET id = 50 WHERE id = 5",
+      );
+      await shop.settle();
+      shop.header = {};
+      await shop.execute(
+        "UPDATE item SET photo = randomblob(66000) WHERE id = 3",
+        "DELETE FROM item WHERE id = 6",
+      );
+      await shop.settle();
+      await undo();
+      const after = await rows("true");
+      t.strictSame(
+        after.map((row, nth) => row === before[nth]),
+        Array(6).fill(true),
+      );
+    });
+
+    await t.test("a snapshot does not hide that a value never arrived", async (t) => {
+      const { shop } = await open(t);
+      await shop.execute("INSERT INTO item VALUES (1, 1, zeroblob(66000), NULL)");
+      await shop.execute("DELETE FROM item");
+      await shop.settle();
+      await shop.execute("ALTER TABLE item RENAME COLUMN note TO remark");
+      await shop.settle();
+      t.match(shop.problem, "a large value of item.photo never reached head office");
+      await office.requestCheck(shop.site, "item");
+      await shop.settle();
+      t.equal(shop.problem, null);
+    });
+
+    await t.test("a site that cannot send them is a problem, until it is updated", async (t) => {
       const { shop, isEqual } = await open(t);
       shop.sendsValues = false;
       await shop.execute("INSERT INTO item VALUES (1, 1, randomblob(66000), NULL)");

@@ -70,8 +70,7 @@ await t.test("a move to PostgreSQL keeps the purged and gone rows, and the site 
   await rename(await file.retire(), path);
 
   const postgres = new OfficeStore((await openDatabases(t)).PostgreSQL, "shop", systemClock);
-  const levels: string[] = [];
-  const move = () => maybeMoveFile(postgres, "shop", directory, { log: (level) => void levels.push(level) });
+  const move = () => maybeMoveFile(postgres, "shop", directory, { log: () => undefined });
   await move();
   shop.office = postgres;
   t.strictSame(await read(), ["12250 250 2 253 70000", "253 12250"]);
@@ -86,5 +85,17 @@ await t.test("a move to PostgreSQL keeps the purged and gone rows, and the site 
 
   await rename(`${path}.old`, path);
   await move();
-  t.strictSame([(await read())[1], levels.at(-1)], ["255 212250", "warn"], "a used database stays as it is");
+  await shop.settle();
+  t.strictSame([(await read())[1], shop.problem], ["255 212250", null], "a used database stays as it is");
+
+  // As a collector of 0.1.0 leaves the database, which never had the file's purged rows.
+  await shop.rows("DELETE FROM sale WHERE purged_at IS NOT NULL");
+  await move();
+  await shop.execute("ALTER TABLE sale RENAME COLUMN paid TO is_paid");
+  await shop.settle();
+  t.match(shop.problem, "head office lacks 250 purged or gone rows of sale");
+  t.equal(await shop.problemOf("line"), null);
+  await postgres.requestCheck("0421", "sale");
+  await shop.settle();
+  t.equal(shop.problem, null);
 });

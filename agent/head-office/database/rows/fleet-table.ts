@@ -22,6 +22,7 @@ import {
   takeRenumbered,
 } from "./doubles.ts";
 import type { Job, Pass, RowPlace } from "./job.ts";
+import { keepOldValues, takeOldValue } from "./old-values.ts";
 import {
   addWishes,
   forgetValues,
@@ -41,16 +42,21 @@ import { addUndone, findUndone } from "./undone.ts";
 /** PostgreSQL allows 1,600 columns in a table, and SQLite 2,000. */
 const COLUMNS_MAX = 1_000;
 /** The size of a step of `rollBackSome`. */
-const [DELETED_ROWS, RESTORED_PAGES] = [20_000, 10];
+const DELETED_ROWS = 20_000;
+const RESTORED_PAGES = 10;
+const RESTORED_VALUES = 10;
 /** The condition for the rows that the site has now. */
 export const IS_CURRENT = "gone_at IS NULL AND purged_at IS NULL";
+
+/** A cell, or the size of one that has stayed within the database. */
+export type Sized = { readonly length: number } | null;
 
 /** What the tables of one transaction share. */
 export interface Writing {
   readonly transaction: Transaction;
   readonly now: string;
   /** Called for each row that is written for a site, also to the history. */
-  readonly onWritten: (site: string, cells: Cells) => void;
+  readonly onWritten: (site: string, cells: readonly Sized[]) => void;
 }
 
 /** Returns the condition for one row. */
@@ -225,18 +231,22 @@ export class FleetTable {
 
   /** Takes one step in returning the site's rows to what they were at `time`. Resolves with false if nothing was left to do. */
   async rollBackSome(site: string, time: string): Promise<boolean> {
-    const newer = `SELECT site, _key, _born FROM ${this.sqlName} WHERE site = ${quoteText(site)} AND _stored_at >= '${time}'`;
-    const deleted = await this.#transaction.query(
-      `DELETE FROM ${this.sqlName} WHERE (site, _key, _born) IN (${newer} LIMIT ${DELETED_ROWS}) RETURNING 1`,
-    );
-    if (deleted.length === DELETED_ROWS) return true;
+    // A row with a large value stays until its old version is back, because only the table has that value.
+    if (await this.#deleteSome(site, time, `coalesce(_odd, '') NOT LIKE '%{"omitted":%'`)) return true;
     // This stays within one step, because each step begins with a scan of the site's rows.
-    for (let page = 0; page < RESTORED_PAGES; page++) {
+    for (let page = 0; ; page++) {
+      if (page === RESTORED_PAGES) return true;
       const versions = await takeRowsAt(this.#transaction, site, this.name, time);
-      if (versions === null) return false;
+      if (versions === null) break;
       await this.put(versions.map(decodeVersion));
     }
-    return true;
+    for (let count = 0; ; count++) {
+      if (count === RESTORED_VALUES) return true;
+      const old = await takeOldValue(this.#transaction, site, this.name, time);
+      if (old === null) break;
+      await this.setCell({ site, onMisfit: () => undefined }, old.place, old.column, old.value);
+    }
+    return this.#deleteSome(site, time, "true");
   }
 
   /** Replaces each of the site's rows that meet `condition` with the result of `change`, unless that is null. */
@@ -306,6 +316,7 @@ export class FleetTable {
     for (const { site, content } of versions) onWritten(site, [content]);
     await addHistory(this.#transaction, versions, now);
     await this.#keepUndone(rows);
+    await this.#keepReplacedValues(rows);
     for (const row of rows) {
       const change =
         Number(!row.isDeleted && isDouble(row)) - Number(row.stored !== null && isDouble(row.stored));
@@ -331,7 +342,19 @@ export class FleetTable {
     return (await this.#transaction.query(sql)).length > 0;
   }
 
-  /** Puts a large value into its column. See `omitted.ts`. */
+  /** Call this before the large values in this column of these rows are replaced. See `old-values.ts`. */
+  async keepValues(
+    column: string,
+    rows: readonly (readonly [site: string, place: RowPlace])[],
+  ): Promise<void> {
+    const type = this.typeOf(column);
+    if (type === null) return;
+    const { now, onWritten } = this.#writing;
+    const kept = await keepOldValues(this.#transaction, { name: this.name, column, type }, rows, now);
+    for (const [site, length] of kept) onWritten(site, [{ length }]);
+  }
+
+  /** Puts a large value into its column, if the row has one there. See `omitted.ts`. */
   async setCell(
     { site, onMisfit }: Pick<Source, "site" | "onMisfit">,
     place: RowPlace,
@@ -344,7 +367,7 @@ export class FleetTable {
     if (type === null) return;
     await this.#transaction.queryEach(
       (v) =>
-        `UPDATE ${this.sqlName} AS t SET ${quoteName(column)} = v.c0 FROM ${v} WHERE ${isAt(site, place)}`,
+        `UPDATE ${this.sqlName} AS t SET ${quoteName(column)} = v.c0 FROM ${v} WHERE ${isAt(site, place)} AND ${isOmittedIn("t", column)}`,
       [type],
       [[cell]],
     );
@@ -401,6 +424,34 @@ export class FleetTable {
 
   #showKeys(source: Source, row: Row): StoredRow["shown"] {
     return showKeys(source, row, (column) => this.typeOf(column));
+  }
+
+  /** Deletes a step's share of the rows that meet `condition` and were stored since `time`. Resolves with true if more may be left. */
+  async #deleteSome(site: string, time: string, condition: string): Promise<boolean> {
+    const newer = `SELECT site, _key, _born FROM ${this.sqlName} WHERE site = ${quoteText(site)} AND _stored_at >= '${time}' AND ${condition}`;
+    const deleted = await this.#transaction.query(
+      `DELETE FROM ${this.sqlName} WHERE (site, _key, _born) IN (${newer} LIMIT ${DELETED_ROWS}) RETURNING 1`,
+    );
+    return deleted.length === DELETED_ROWS;
+  }
+
+  /** Keeps the large values that writing `rows` will remove. */
+  async #keepReplacedValues(rows: readonly StoredRow[]): Promise<void> {
+    const replaced = rows.flatMap(({ stored, isDeleted, key, values }) => {
+      if (stored === null) return [];
+      const isLost = (column: string): boolean =>
+        isDeleted ||
+        key !== stored.key ||
+        omittedSize(values.get(column)) !== omittedSize(stored.values.get(column));
+      return omittedIn(stored)
+        .filter(isLost)
+        .map((column) => ({ column, stored }));
+    });
+    for (const [column, found] of Map.groupBy(replaced, (each) => each.column))
+      await this.keepValues(
+        column,
+        found.map(({ stored }) => [stored.site, [stored.key, stored.born]]),
+      );
   }
 
   /** Call this once the rows are written. It removes large values that are outdated, and stops waiting for those that the site no longer has. */

@@ -116,9 +116,13 @@ async function receive(
     const whole = Buffer.concat(pieces.map(([piece]) => piece as Buffer));
     await query(`DELETE ${ofValue}`);
     isStored = hash("sha256", whole, "base64url") === digest;
-    if (isStored) await table.setCell(source, wanted.row, wanted.column, bytesToPlain(whole));
-    else if (isAnswered) source.onValueMissing(wanted.column);
-    if (!isStored) offset = 0;
+    if (isStored) {
+      await table.keepValues(wanted.column, [[source.site, wanted.row]]);
+      await table.setCell(source, wanted.row, wanted.column, bytesToPlain(whole));
+    } else {
+      if (isAnswered) source.onValueMissing(wanted.column);
+      offset = 0;
+    }
     break;
   }
   if (parts.length === 0) return;

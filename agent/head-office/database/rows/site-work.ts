@@ -85,7 +85,7 @@ export class SiteWork {
         state.values ??= "wanted";
       },
       onValueMissing(column) {
-        state.problem ??= `a large value of ${tableNameOf(table)}.${column} never reached head office: ${HELP}`;
+        state.loss ??= `a large value of ${tableNameOf(table)}.${column} never reached head office: ${HELP}`;
       },
       onMixed: (column) => this.#noteMixed(state, column),
       onConfused() {
