@@ -6,7 +6,7 @@ import { parameter, SEED } from "../../harness/parameter.ts";
 import { type Rng, seededRng } from "../../harness/rng.ts";
 
 const TYPES = ["", "BINARY(16)", "UUID", "TEXT", "BLOB", "INT", "REAL", "DECIMAL"];
-/** PostgreSQL has no spare values of these types, so a key that it cannot show is a problem of the site. */
+/** A key that is no such value, or a second form of one, is a problem of the site in PostgreSQL. All other keys must still join. */
 const RICH_TYPES = ["DATETIME", "DATE", "BOOLEAN", "JSON"];
 /** The values of a group look alike in one way or another. */
 const LOOKALIKES = [
@@ -204,15 +204,26 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
           for (const moment of ["the snapshot", "more changes"]) {
             await walk();
             await shop.settle();
+            const isLimited = RICH_TYPES.includes(first) && engine === "PostgreSQL";
+            const unshown = isLimited
+              ? await shop.rows(`SELECT serial FROM ${parent} AS own WHERE (SELECT count(*) FROM ${parent}
+                  WHERE (${key}) = (${key.map((column) => `own.${column}`)})) <> 1`)
+              : [];
+            const withoutNull = `SELECT serial FROM ${parent} WHERE ${key.map((column) => `${column} NOT NULL`).join(" AND ")}`;
+            const excused = (await shop.ownRows(withoutNull)).filter((each) => unshown.includes(each));
+            if (excused.length > 0)
+              t.ok(
+                await shop.problemOf(parent),
+                `${types}: keys that PostgreSQL cannot show apart are a problem`,
+              );
+            const shown = `(SELECT * FROM ${parent} WHERE serial NOT IN (${[-1, ...excused]}))`;
             const queries = [
               `SELECT count(*), sum(cents) FROM ${parent}`,
               // A key with NULL equals no other key.
-              `SELECT count(*) FROM ${parent} AS one JOIN ${parent} AS other USING (${key})`,
-              `SELECT count(*), sum(cents * n), sum(serial * id) FROM ${parent} JOIN ${child} USING (${key})`,
+              `SELECT count(*) FROM ${shown} AS one JOIN ${parent} AS other USING (${key})`,
+              `SELECT count(*), sum(cents * n), sum(serial * id) FROM ${shown} AS one JOIN ${child} USING (${key})`,
             ];
-            const isExcused =
-              RICH_TYPES.includes(first) && engine === "PostgreSQL" && (await shop.problemOf(parent));
-            for (const sql of isExcused ? queries.slice(0, 1) : queries)
+            for (const sql of queries)
               t.strictSame(
                 await shop.rows(sql),
                 await shop.ownRows(sql),

@@ -26,6 +26,8 @@ export interface Reference {
   readonly table: string;
   /** The columns of that table. If the site has declared none, this is empty, and they are its primary key. */
   readonly to: readonly string[];
+  /** The collation by which each column matches its parent. It is missing if all are BINARY, and before format 2. */
+  readonly collations?: readonly string[] | undefined;
 }
 
 /** Tells rows apart whose key has NULL. It is missing for any other key, and before format 2. */

@@ -3,7 +3,7 @@ import { CAPTURED_ROW_BYTES_MAX } from "../data/limits.ts";
 import type { Column, Reference } from "../data/row-change.ts";
 import { ROWS_TOPIC } from "../data/stream.ts";
 import type { SqliteConnection } from "../engine/sqlite-connection.ts";
-import { quoteName, quoteText, tokenizeSql } from "../sql/sql-tokens.ts";
+import { asciiLowerCase, quoteName, quoteText, tokenizeSql } from "../sql/sql-tokens.ts";
 
 /**
  * Generates the SQL that turns a table's changes into stream messages. It uses triggers, because this build of SQLite has no update hooks.
@@ -43,8 +43,8 @@ export const NOTES = "_trivet_conflicts";
 export const [COLUMNS_MAX, KEY_COLUMNS_MAX] = [400, 16];
 export const CREATE_NOTES = `CREATE TEMP TABLE IF NOT EXISTS ${NOTES} (topic, payload, ${Array.from({ length: KEY_COLUMNS_MAX }, (_, nth) => `k${nth}`)})`;
 const ROWID = partOf("_rowid_");
-/** The first format in which messages may have a rowid. */
-const ROWID_FORMAT = 2;
+/** The first format in which messages may have a rowid, or collations. */
+const KEYS_FORMAT = 2;
 
 /** Describes the table `wanted`. Returns null unless it is an ordinary user table with a primary key, and is within the column limits. */
 export function readShape(connection: SqliteConnection, wanted: string, format: number): TableShape | null {
@@ -84,9 +84,11 @@ export function readShape(connection: SqliteConnection, wanted: string, format: 
     type,
     isGenerated: hidden !== "0",
   }));
-  const references = readReferences(connection, name);
+  const references = readReferences(connection, name).map((each) =>
+    format >= KEYS_FORMAT ? withCollations(connection, each) : each,
+  );
   const isNullable = found.some(([, pk, , , , notNull]) => pk !== "0" && notNull === "0");
-  const sendsRowid = format >= ROWID_FORMAT && hasRowid && keyIndex !== undefined && isNullable;
+  const sendsRowid = format >= KEYS_FORMAT && hasRowid && keyIndex !== undefined && isNullable;
   return { name, columns, key, references, identity: hasRowid ? [ROWID] : key, sendsRowid, conflicts };
 }
 
@@ -104,6 +106,22 @@ function readReferences(connection: SqliteConnection, name: string): readonly Re
         to: own.flatMap(([, , , , to]) => to || []),
       };
     });
+}
+
+/** Adds the collations of the parent's index. If several indexes fit, it adds none, because no PRAGMA says which one SQLite uses. */
+function withCollations(connection: SqliteConnection, reference: Reference): Reference {
+  const { table, to } = reference;
+  const parts = connection.readRows(
+    `SELECT l.name, lower(x.name), upper(coll) FROM pragma_index_list(${quoteText(table)}) AS l, pragma_index_xinfo(l.name) AS x
+      WHERE ${to.length > 0 ? '"unique" AND NOT partial' : "origin = 'pk'"} AND key ORDER BY l.name, seqno`,
+  );
+  const fitting = [...Map.groupBy(parts, ([index]) => index).values()].flatMap((own) => {
+    const found =
+      to.length > 0 ? to.map((name) => own.find(([, column]) => column === asciiLowerCase(name))) : own;
+    return found.length === own.length && found.every(Boolean) ? [found.map((part) => `${part?.[2]}`)] : [];
+  });
+  const [collations = []] = fitting.length === 1 ? fitting : [];
+  return collations.every((name) => name === "BINARY") ? reference : { ...reference, collations };
 }
 
 function readParts(connection: SqliteConnection, index: string): readonly IndexPart[] {

@@ -1,7 +1,19 @@
+import { isUtf8 } from "node:buffer";
 import type { PlainValue } from "../../../core/store/data/row-change.ts";
 import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 
-/** SQLite's collations. A site has no others, and does not say which one a key has. */
+/** SQLite's collations, besides BINARY. A site has no others. */
+const FOLDS: ReadonlyMap<string, (text: string) => string> = new Map([
+  ["NOCASE", asciiLowerCase],
+  ["RTRIM", trimSpaces],
+]);
+
+/** True for bytes that are not UTF-8. A message does not say whether those are a blob or a text. */
+export function isInvalidText(value: PlainValue): boolean {
+  return (
+    typeof value === "object" && value !== null && "hex" in value && !isUtf8(Buffer.from(value.hex, "hex"))
+  );
+}
 
 function toText(value: PlainValue): string {
   if (typeof value === "string") return value;
@@ -15,9 +27,10 @@ function trimSpaces(text: string): string {
   return text.slice(0, end);
 }
 
-/** True if NOCASE or RTRIM takes two texts for the same. */
-export function isAlike(one: PlainValue, other: PlainValue): boolean {
-  return [asciiLowerCase, trimSpaces].some((fold) => fold(toText(one)) === fold(toText(other)));
+/** True if the collation takes two texts for the same. If the site has not named it, it may be any. */
+export function isAlike(one: PlainValue, other: PlainValue, collation?: string): boolean {
+  const folds = collation === undefined ? [...FOLDS.values()] : [FOLDS.get(collation) ?? String];
+  return folds.some((fold) => fold(toText(one)) === fold(toText(other)));
 }
 
 /** Returns a text that is the same for all keys whose values are alike. */

@@ -4,7 +4,7 @@ import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { FleetTable } from "../rows/fleet-table.ts";
 import type { Source } from "../rows/source.ts";
 import { isCurrent, type RowVersion, type StoredRow } from "../rows/stored-row.ts";
-import { foldKey, foldSql, isAlike } from "./collations.ts";
+import { foldKey, foldSql, isAlike, isInvalidText } from "./collations.ts";
 import type { Link } from "./relations.ts";
 import { shownIn } from "./substitutes.ts";
 
@@ -32,40 +32,46 @@ export class Parents {
   /** Resolves with those `children` that may not join their parent as they are. */
   async findUnmatched(children: readonly StoredRow[]): Promise<readonly StoredRow[]> {
     const parentsOf = await this.#lookUp(children, (sql) => sql);
-    const { columns } = this.#link;
-    return children.filter((child) => {
-      const joined = parentsOf(child).filter((parent) =>
-        isDeepStrictEqual(shownIn(parent, this.columns), shownIn(child, columns)),
-      );
-      return !joined.some((parent) => this.#hiddenTypes(parent).length === 0);
-    });
+    const isCertain = (child: StoredRow, parent: StoredRow): boolean =>
+      this.#joins(child, parent) && this.#hiddenTypes(parent).length === 0;
+    return children.filter((child) => !parentsOf(child).some((parent) => isCertain(child, parent)));
   }
 
   /** Resolves with a function that returns the rows which one of these `children` may mean, in another spelling. */
   async findAlike(children: readonly StoredRow[]): Promise<(child: StoredRow) => readonly StoredRow[]> {
     const parentsOf = await this.#lookUp(children, foldSql);
     return (child) => {
-      const wanted = valuesIn(child, this.#link.columns);
-      const all = parentsOf(child);
-      const alike = all.filter((parent) =>
-        valuesIn(parent, this.columns).every((value, nth) => {
-          const own = wanted[nth] ?? null;
-          const type = this.#typeIn(parent, nth);
-          const isText = type === "t" || (type === "b" && typeof value !== "string");
-          return isText ? isAlike(value, own) : isDeepStrictEqual(value, own);
-        }),
+      const rivals = parentsOf(child);
+      const alike = rivals.filter((parent) =>
+        this.columns.every((_, nth) => this.#mayMean(child, parent, nth, rivals)),
       );
-      const joined = alike.filter((parent) =>
-        isDeepStrictEqual(shownIn(parent, this.columns), shownIn(child, this.#link.columns)),
-      );
+      const joined = alike.filter((parent) => this.#joins(child, parent));
       // Only literals tell whether the child means the blob x'61', or the text 'A'.
-      for (const column of alike.length > 1 ? joined.flatMap((parent) => this.#hiddenTypes(parent)) : [])
+      for (const column of alike.length > 1 ? alike.flatMap((parent) => this.#hiddenTypes(parent)) : [])
         this.source.onMixed(column);
       if (joined.length > 0) return joined.slice(0, 1);
-      const texts = alike.filter((parent) => !this.#isOtherType(parent, child));
-      const same = texts.filter((parent) => isDeepStrictEqual(valuesIn(parent, this.columns), wanted));
-      return same.length > 0 ? same : texts;
+      const wanted = valuesIn(child, this.#link.columns);
+      const same = alike.filter((parent) => isDeepStrictEqual(valuesIn(parent, this.columns), wanted));
+      return same.length > 0 ? same : alike;
     };
+  }
+
+  #joins(child: StoredRow, parent: StoredRow): boolean {
+    return isDeepStrictEqual(shownIn(parent, this.columns), shownIn(child, this.#link.columns));
+  }
+
+  /** True if the site may take one column of the child and of the parent for the same. A collation applies only to two texts. */
+  #mayMean(child: StoredRow, parent: StoredRow, nth: number, rivals: readonly StoredRow[]): boolean {
+    const { table, relations } = this.source;
+    const shown = shownIn(child, this.#link.columns)[nth];
+    const showsSame = (row: StoredRow): boolean => isDeepStrictEqual(shownIn(row, this.columns)[nth], shown);
+    const mayBeText = (row: StoredRow): boolean =>
+      this.#typeIn(row, nth) === "t" || isInvalidText(valuesIn(row, this.columns)[nth] ?? null);
+    if (!mayBeText(parent)) return showsSame(parent);
+    const isMixed = relations.isMixed(table, this.columns[nth] ?? "");
+    if (isMixed && rivals.some((rival) => !mayBeText(rival) && showsSame(rival))) return false;
+    const own = valuesIn(child, this.#link.columns)[nth] ?? null;
+    return isAlike(valuesIn(parent, this.columns)[nth] ?? null, own, this.#link.collations?.[nth]);
   }
 
   /** See `RowKey.types`. */
@@ -79,20 +85,10 @@ export class Parents {
     return this.columns.filter((column, nth) => {
       const isForText = ["text", "blob"].includes(layout.types.get(column) ?? "");
       const type = this.#typeIn(parent, nth);
-      const isHidden = type === "b" || (type === "n" && isForText);
+      const isHidden =
+        type === "b" || (type === "n" && (isForText || parent.values.get(column) === "Infinity"));
       return isHidden && typeof parent.values.get(column) === "string" && !relations.isMixed(table, column);
     });
-  }
-
-  /** True if the parent has a number or a blob where the child shows something else, and so has a text. */
-  #isOtherType(parent: StoredRow, child: StoredRow): boolean {
-    const own = shownIn(child, this.#link.columns);
-    return shownIn(parent, this.columns).some(
-      (value, nth) =>
-        this.#typeIn(parent, nth) !== "t" &&
-        typeof parent.values.get(this.columns[nth] ?? "") === "string" &&
-        !isDeepStrictEqual(value, own[nth]),
-    );
   }
 
   /** Reads the rows whose keys equal those of `children`, once `fold` is applied. A current child can have only a current parent. */

@@ -1,5 +1,5 @@
 import { hash } from "node:crypto";
-import type { PlainValue } from "../../../core/store/data/row-change.ts";
+import type { PlainValue, Reference } from "../../../core/store/data/row-change.ts";
 import { tableNameOf } from "../rows/columns.ts";
 import { Layout, type SiteSchema } from "../rows/site-schema.ts";
 
@@ -11,6 +11,8 @@ export interface Link {
   readonly parent: string;
   /** The parent's columns, or null if they are its primary key. */
   readonly unique: readonly string[] | null;
+  /** See `Reference.collations`. They are in the order of `columns`. */
+  readonly collations?: readonly string[];
 }
 
 /** Tells the former rows that refer to `target` to show another key. */
@@ -56,11 +58,11 @@ export class Relations<State extends Table = Table> {
     const visit = (child: State): void => {
       if (seen.has(child)) return;
       seen.add(child);
-      for (const { columns, table, to } of Layout.of(child.schema).references) {
-        const parent = byName.get(table);
+      for (const reference of Layout.of(child.schema).references) {
+        const parent = byName.get(reference.table);
         if (parent === undefined) continue;
         visit(parent);
-        this.#connect(child, columns, parent, to);
+        this.#connect(child, parent, reference);
       }
       sorted.push(child);
     };
@@ -101,14 +103,16 @@ export class Relations<State extends Table = Table> {
     });
   }
 
-  #connect(child: State, names: readonly string[], parent: State, to: readonly string[]): void {
+  #connect(child: State, parent: State, { columns: names, to, collations }: Reference): void {
     const other = Layout.of(parent.schema);
     const targets = to.length > 0 ? to.map((name) => other.columnOf(name)) : other.key;
     if (names.length === 0 || targets.length !== names.length) return;
     const isKey = targets.length === other.key.length && other.key.every((each) => targets.includes(each));
     const unique = isKey ? null : targets.toSorted();
-    const columns = (unique ?? other.key).map((each) => names[targets.indexOf(each)] ?? "");
-    this.#add({ child: child.table, columns, parent: parent.table, unique });
+    const inOrder = (list: readonly string[]) =>
+      (unique ?? other.key).map((each) => list[targets.indexOf(each)] ?? "");
+    const link = { child: child.table, columns: inOrder(names), parent: parent.table, unique };
+    this.#add(collations ? { ...link, collations: inOrder(collations) } : link);
     // Head office can look up a row only by its primary key. So for other columns, an earlier parent counts as a child of its own.
     if (unique) this.#add({ child: parent.table, columns: unique, parent: parent.table, unique });
   }

@@ -17,7 +17,7 @@ import { showing, shownIn } from "./substitutes.ts";
 /**
  * If a key has a collation, a site lets 'TEA' refer to 'Tea', while a join at head office compares exactly. So such a foreign key shows its
  * parent's spelling. A site checks its foreign keys at every commit. A child that joins no parent must therefore mean the one that is alike,
- * and that holds for a site of any release.
+ * also at a site whose release does not name its collations.
  *
  * Usually only the children that were just written are checked. All of them are checked after a snapshot, or if a parent's spelling changes.
  */
@@ -136,7 +136,8 @@ function isOwnUnique({ child, parent, columns, unique }: Link): boolean {
 
 function mayBeText(parent: Layout, unique: Link["unique"], key: readonly PlainValue[]): boolean {
   const isNumber = (column: string, nth: number): boolean =>
-    isNumberType(parent.types.get(column)) && approximate(key[nth] ?? null, "real") !== null;
+    isNumberType(parent.types.get(column)) &&
+    Number.isFinite(Number(approximate(key[nth] ?? null, "real") ?? Number.NaN));
   return !key.includes(null) && !(unique ?? parent.key).every(isNumber);
 }
 

@@ -28,6 +28,7 @@ import { ID_LIMIT, type SentMessage } from "../../../services/fleet/private-mess
 
 type Change = RowChange | TableChange;
 
+const COLLATION_LENGTH_MAX = 20;
 const value = checked<RowValue>("a value", isValue);
 const row = checked<Row>("a row", (found) => {
   const values = isJsonObject(found) ? Object.values(found) : [];
@@ -37,7 +38,12 @@ const column = object<Column>({ name: text, type: text, id: optional(text), repl
 const since = where(uint, "a message's id", (id) => id < ID_LIMIT);
 const columnsOf = <T>(item: Codec<T>) =>
   where(list(item), "a table's columns", ({ length }) => length <= COLUMNS_MAX);
-const reference = object<Reference>({ columns: list(text), table: text, to: list(text) });
+const reference = object<Reference>({
+  columns: list(text),
+  table: text,
+  to: list(text),
+  collations: optional(list(where(text, "a collation", ({ length }) => length <= COLLATION_LENGTH_MAX))),
+});
 const sums = where(list(uint), "a sum for each bucket", ({ length }) => length === BUCKETS);
 
 const rowid = optional(

@@ -62,6 +62,7 @@ export function toSiteSchema(reset: Extract<TableChange, { op: "reset" }>): Site
     key: idsOf(reset.key),
     references: (reset.references ?? []).slice(0, REFERENCES_MAX).map((each) => ({
       ...{ columns: idsOf(each.columns), table: tableNameOf(each.table), to: namesOf(each.to) },
+      ...(each.collations && { collations: each.collations.slice(0, KEY_COLUMNS_MAX) }),
     })),
     isPublished: reset.published === true,
     redirects: [],
