@@ -5,6 +5,7 @@ import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { readItems } from "../../store/backup/read-kept.ts";
 import type { ObjectKey, ObjectWrite } from "../../store/data/objects.ts";
 import { LINEAGE_KEY, type SavedItem, TOKEN_KIND } from "../../store/data/saved-objects.ts";
+import { noticeOf } from "../../store/data/stream.ts";
 import { retryConflict } from "../objects-service.ts";
 import type { ObjectsRequest, RestoredObjects } from "../sql-service.ts";
 import type { DataServices } from "./services.ts";
@@ -62,7 +63,8 @@ async function restoreMessage({ stream, clock }: Parts, item: Item<"message">): 
   if ((await stream.retained([{ from: topic, to: topic }], CURRENT)).messages.length > 0) return false;
   const payload = Buffer.from(item.payload, "base64");
   const details = Buffer.from(item.details, "base64");
-  const messages = [{ topic, payload, details, isRetained: true, lifeMs }];
+  const message = { topic, payload, details, isRetained: true, lifeMs };
+  const messages = [noticeOf(message), message];
   // The message has fitted into its token's share before.
   const payer = account === null ? undefined : { name: account, share: 100 };
   const { outcome } = await stream.step({ kind: "commit", reader: null, messages, account: payer }, TIMEOUT);

@@ -1,3 +1,4 @@
+import { createHash } from "node:crypto";
 import { bytes, object, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import type { KvChange, SpaceView } from "./kv.ts";
 
@@ -22,6 +23,8 @@ export const ROWS_TOPIC = "$rows/";
 export const AUDIT_TOPIC = "$audit";
 /** A device's message for head office gets this before its topic when it moves from the outbox to the stream. See `Outbox`. */
 export const OUTBOX_TOPIC = "$outbox/";
+/** See `noticeOf`. */
+export const RESTORED_TOPIC = "$restored";
 /** The topic of a placeholder for lost messages. Its payload is JSON with their `count`. */
 export const LOST_TOPIC = "$lost";
 /** The name of the reader that sends data to head office. */
@@ -255,3 +258,17 @@ export type StreamReadResponse =
       readonly ranges: readonly number[];
       readonly isCut: boolean;
     };
+
+/**
+ * A restore publishes its retained messages again, but head office has had them. So each follows a notice, in the same command. Both pass
+ * through the outbox, and the sender skips them. A flag on the command would need a newer format, which a rebuilt site does not have yet.
+ */
+export function noticeOf({ topic, payload }: Pick<NewMessage, "topic" | "payload">): NewMessage {
+  const digest = createHash("sha256").update(`${topic}\0`).update(payload).digest("hex");
+  return {
+    topic: RESTORED_TOPIC,
+    payload: Buffer.from(digest),
+    details: new Uint8Array(),
+    isRetained: false,
+  };
+}

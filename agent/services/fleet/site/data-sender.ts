@@ -4,6 +4,7 @@ import type { StreamService } from "../../../core/datastore/stream-service.ts";
 import {
   AUDIT_TOPIC,
   HEAD_OFFICE,
+  RESTORED_TOPIC,
   STREAM_POSITION,
   type StreamPosition,
   type Timeline,
@@ -29,6 +30,7 @@ import {
 import { parseKeyLine } from "../signature.ts";
 import type { Enrolment } from "./enrolment.ts";
 import { endAt, type Gathered, gather, shrink } from "./gather-batch.ts";
+import { RestoredMessages } from "./restored-messages.ts";
 import { ValueReader } from "./value-reader.ts";
 
 /** The minimum interval between batches when there is no backlog. Each batch costs a signature, a receipt and a write to the log. */
@@ -115,6 +117,7 @@ export class DataSender {
   readonly #backoff: Backoff;
   readonly #calls: RateLimiter;
   readonly #task: Task;
+  readonly #restored = new RestoredMessages();
   readonly #values: ValueReader | null;
   #place: Place | null = null;
   /** The packet that was sent last, and its receipt once that has arrived. */
@@ -215,7 +218,8 @@ export class DataSender {
     const gathered = await gather(
       { position: place.position, end, wallMs: Math.floor(clock.wallMs()) },
       (after) => stream.own(after, CURRENT),
-      (topic) => matchesAny([AUDIT_TOPIC, ...send.topics], topic),
+      (message) =>
+        !this.#restored.isRestored(message) && matchesAny([AUDIT_TOPIC, ...send.topics], message.topic),
     );
     let [batch, { confirmed, foreign }] = [gathered, place];
     if (gathered.messages.length + parts.length > 0 || clock.nowMs() >= this.#dueMs) {
@@ -284,7 +288,7 @@ export class DataSender {
   async #open({ topics }: SendConfig): Promise<Place> {
     const { stream } = this.#options;
     const step = { kind: "open", name: HEAD_OFFICE, isFresh: false, position: 0, lifeMs: null } as const;
-    const result = await stream.step({ ...step, topics }, TIMEOUT);
+    const result = await stream.step({ ...step, topics: [...topics, RESTORED_TOPIC] }, TIMEOUT);
     const reader = await stream.reader(HEAD_OFFICE, CURRENT);
     if (!reader) throw new TrivetError("conflict", "Another node has removed head office's reader.");
     const { position, state } = reader;

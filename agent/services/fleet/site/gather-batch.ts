@@ -22,13 +22,13 @@ export interface Gathered {
 }
 
 /**
- * Reads the site's own messages after `position` whose topics are wanted, until there are enough for a packet. `end` is an id that was the
+ * Reads the site's own messages after `position` that are wanted, until there are enough for a packet. `end` is an id that was the
  * stream's newest, so a transaction ends there. A loss that no message follows is dated `wallMs`.
  */
 export async function gather(
   { position, end, wallMs }: Record<"position" | "end" | "wallMs", number>,
   read: (after: number) => Promise<OwnPage>,
-  isWanted: (topic: string) => boolean,
+  isWanted: (message: StreamMessage) => boolean,
 ): Promise<Gathered> {
   const messages: Outgoing[] = [];
   let [last, bytes] = [position, 0];
@@ -41,7 +41,7 @@ export async function gather(
         ? stored.topic.slice(OUTBOX_TOPIC.length)
         : stored.topic;
       if (topic === LOST_TOPIC) messages.push(toDropNotice({ ...stored, topic }));
-      else if (isWanted(topic)) {
+      else if (isWanted({ ...stored, topic })) {
         messages.push(toSent({ ...stored, topic }));
         bytes += topic.length + stored.payload.length;
       }
