@@ -163,6 +163,46 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       },
     );
 
+    await t.test("so is a dump that brings back rows which a restore has taken", async (t) => {
+      const { shop, state } = await open(t);
+      await shop.execute("DELETE FROM sale WHERE id = 3");
+      const restore = await shop.backUp();
+      await shop.execute("INSERT INTO sale VALUES (4, 800)");
+      await restore();
+      await shop.execute("DROP TABLE sale");
+      t.strictSame(await state(), ["4 1500", null]);
+      await shop.execute(SALE, "INSERT INTO sale VALUES (1, 100), (2, 200), (4, 800)");
+      t.strictSame(await state(), ["5 2300", "head office may count 1 row of sale twice"]);
+    });
+
+    await t.test("so are the same rows at a site that has started again without its data", async (t) => {
+      const { shop } = await open(t);
+      await shop.settle();
+      const blank = await WiredSite.open(t, office, `${shop.site} on blank boxes`, ["sale"]);
+      Object.assign(blank, { site: shop.site, header: shop.header });
+      await blank.execute(SALE);
+      await blank.settle();
+      await blank.execute("INSERT INTO sale VALUES (1, 100), (2, 7)");
+      await blank.settle();
+      t.strictSame(await shop.rows(`SELECT sum(cents) FROM sale WHERE site = '${shop.site}'`), ["807"]);
+      t.match(blank.problem, "head office may count 1 row of sale twice");
+    });
+
+    await t.test("so are purged children of a key that begins to show literals", async (t) => {
+      const shop = await WiredSite.open(t, office, `${++sites}`, ["tag", "use"]);
+      shop.header = { keepPurged: ["use"] };
+      await shop.execute(
+        "CREATE TABLE tag (id PRIMARY KEY)",
+        "CREATE TABLE use (id INTEGER PRIMARY KEY, tag REFERENCES tag)",
+        "INSERT INTO tag VALUES ('1')",
+        "INSERT INTO use VALUES (1, '1')",
+      );
+      await shop.execute("DELETE FROM use");
+      await shop.execute("INSERT INTO tag VALUES (1)");
+      await shop.settle();
+      t.match(shop.problem, "joins to tag may be wrong");
+    });
+
     await t.test("so are a blob and a text with the same bytes that are not UTF-8", async (t) => {
       const shop = await WiredSite.open(t, office, `${++sites}`, ["twin"]);
       await shop.execute(

@@ -99,7 +99,7 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
 
     await t.test("a foreign key shows its parent's spelling, also in a purged row", async (t) => {
       const shop = await open(t, "item", "sold");
-      shop.header = { keepPurged: ["item", "sold"] };
+      shop.header = { keepPurged: ["sold"] };
       shop.sliceMs = 60_000;
       const joined = async () => {
         await shop.settle();

@@ -33,7 +33,7 @@ export class Parents {
   async findUnmatched(children: readonly StoredRow[]): Promise<readonly StoredRow[]> {
     const parentsOf = await this.#lookUp(children, (sql) => sql);
     const isCertain = (child: StoredRow, parent: StoredRow): boolean =>
-      this.#joins(child, parent) && this.#hiddenTypes(parent).length === 0;
+      this.joins(child, parent) && this.#hiddenTypes(parent).length === 0;
     return children.filter((child) => !parentsOf(child).some((parent) => isCertain(child, parent)));
   }
 
@@ -45,7 +45,7 @@ export class Parents {
       const alike = rivals.filter((parent) =>
         this.columns.every((_, nth) => this.#mayMean(child, parent, nth, rivals)),
       );
-      const joined = alike.filter((parent) => this.#joins(child, parent));
+      const joined = alike.filter((parent) => this.joins(child, parent));
       // Only literals tell whether the child means the blob x'61', or the text 'A'.
       for (const column of alike.length > 1 ? alike.flatMap((parent) => this.#hiddenTypes(parent)) : [])
         this.source.onMixed(column);
@@ -56,7 +56,8 @@ export class Parents {
     };
   }
 
-  #joins(child: StoredRow, parent: StoredRow): boolean {
+  /** True if a join at head office matches the two. */
+  joins(child: StoredRow, parent: StoredRow): boolean {
     return isDeepStrictEqual(shownIn(parent, this.columns), shownIn(child, this.#link.columns));
   }
 

@@ -1,5 +1,6 @@
 import { isDeepStrictEqual } from "node:util";
 import type { PlainValue } from "../../../core/store/data/row-change.ts";
+import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { PAGE_ROWS } from "../history.ts";
 import { approximate, isNumberType } from "../rows/columns.ts";
 import type { FleetTable } from "../rows/fleet-table.ts";
@@ -142,7 +143,12 @@ function mayBeText(parent: Layout, unique: Link["unique"], key: readonly PlainVa
 }
 
 async function checkAll(work: Work, state: TableState, links: readonly Link[]): Promise<boolean> {
-  const condition = links.every((link) => hasOnlyNumbers(work, link)) ? "_odd IS NOT NULL" : "true";
+  const isOdd = links
+    .flatMap(({ columns }) =>
+      columns.map((column) => `_odd LIKE ${quoteText(`%${JSON.stringify(column).replaceAll("\\", "_")}:%`)}`),
+    )
+    .join(" OR ");
+  const condition = links.every((link) => hasOnlyNumbers(work, link)) ? isOdd : "true";
   const isDone = await work.run(state, "respell", (table, source, job) =>
     table.visit(job, "respell", source, condition, async (rows) => {
       await respell(work, table, source, links, rows, true);
@@ -182,7 +188,22 @@ async function respell(
       isMatched &&= unmatched.length === 0;
       if (!isReady) return;
       const alikeOf = await parents.findAlike(unmatched);
-      for (const row of unmatched) if (follow(source, link, parents, row, alikeOf(row))) changed.add(row);
+      let isCollated = link.collations !== undefined;
+      for (const row of unmatched.filter(isCurrent)) {
+        if (!follow(source, link, parents, row, alikeOf(row))) continue;
+        changed.add(row);
+        isCollated = true;
+      }
+      for (const row of unmatched.filter((each) => !isCurrent(each))) {
+        const alike = alikeOf(row);
+        // Its own parent may be one that head office has deleted, unless that had the same key as one which is older.
+        const isDoubtful = (parent: StoredRow): boolean =>
+          !isCollated || (parent.isExact && parent.born > row.changed);
+        const hasAll = parentSource.keepsPurged || parentSource.isPublished;
+        if (!hasAll && alike.some((parent) => !parents.joins(row, parent) && isDoubtful(parent)))
+          parentSource.onAmbiguous();
+        else if (follow(source, link, parents, row, alike)) changed.add(row);
+      }
     });
   await table.write([...changed]);
   return isMatched || isReady;
@@ -207,9 +228,7 @@ function follow(
     ...relations.from(table).flatMap((each) => (each === link ? [] : each.columns)),
     ...relations.to(table).flatMap(({ unique }) => unique ?? layout.key),
   ];
-  // A former row may have meant a parent that head office has deleted.
-  const hasAllParents = isCurrent(row) || parents.source.keepsPurged || parents.source.isPublished;
-  if (alike.length > 1 || !hasAllParents || differing.some((column) => otherJoins.includes(column))) {
+  if (alike.length > 1 || differing.some((column) => otherJoins.includes(column))) {
     parents.source.onAmbiguous();
     return false;
   }

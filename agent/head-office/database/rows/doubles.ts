@@ -56,8 +56,9 @@ export function mayHaveReturned(source: Source, former: RowVersion, arrived: Row
         foldKey(shownIn(former, columns)) !== foldKey(shownIn(arrived, columns)),
     );
   if (hasOtherParent) return false;
-  // After a restore, an insert is a new sale, however much it resembles one that is gone.
-  const mayReturn = former.goneAt === null || !arrived.isExact;
+  // After a restore, an insert is a new sale, however much it resembles one that is gone. But a dump also consists of inserts.
+  const isNewTable = source.transaction <= source.since && source.since < source.position;
+  const mayReturn = former.goneAt === null || !arrived.isExact || isNewTable || source.isBlank;
   return isJustPurged(source, former) || (mayReturn && isUnchanged(source, former, arrived.values));
 }
 

@@ -64,6 +64,7 @@ export class SiteWork {
       history: this.#history,
       keepsPurged: this.#keptTables.has(table),
       isPublished: schema.isPublished,
+      isBlank: this.batch.ancestors?.length === 0,
       isRestoring: restoredAt !== null,
       knowsAllRows: state.followed?.wasComplete === true && !state.hasNewKey,
       hasNewKey: state.hasNewKey,
@@ -214,8 +215,10 @@ export class SiteWork {
       [...Layout.of(schema).referring].filter((each) => relations.isMixed(table, each)).length;
     const before = tables.map(countMixed);
     state.mixed = [...(state.mixed ?? []), column];
-    for (const [nth, each] of tables.entries())
-      each.isStale ||= each === state || countMixed(each) !== before[nth];
+    const children = tables.filter((each, nth) => countMixed(each) !== before[nth]);
+    for (const each of [state, ...children]) each.isStale = true;
+    // No snapshot has the purged rows, so their foreign keys stay as they are.
+    state.isAmbiguous ||= children.some(({ table }) => this.#keptTables.has(table));
   }
 
   /** Decides whether a join to the table may be wrong, now that a former row has lost its key. */

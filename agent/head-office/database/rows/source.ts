@@ -25,6 +25,8 @@ export interface Source {
   readonly keepsPurged: boolean;
   /** True if head office owns the table. A key then always means the same row, so no row is displaced. */
   readonly isPublished: boolean;
+  /** True if the site has begun this timeline without any data. */
+  readonly isBlank: boolean;
   /** True from a restore until the end of its snapshot. */
   readonly isRestoring: boolean;
   /** True if head office had all of the site's rows before the last restore, under the keys that they have now. */
