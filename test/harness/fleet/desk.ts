@@ -8,7 +8,7 @@ import { dirname, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import type { Test } from "tap";
 import { KILL_WITH_PARENT } from "../agent-place.ts";
-import { AgentProcess } from "../agent-process.ts";
+import { AgentProcess, type AgentProcessOptions } from "../agent-process.ts";
 import { BUNDLE } from "../bundle.ts";
 import { freePorts } from "../free-ports.ts";
 import { CONDA_BIN } from "../programs.ts";
@@ -86,6 +86,8 @@ export class Desk {
 
 /** The desk of the fleet `shop`, with its broker running on the files that `fleet init` has written. */
 export class Office extends Desk {
+  /** What the next boxes run instead of this tree's bundle. */
+  boxBuild: Pick<AgentProcessOptions, "node" | "program"> = {};
   readonly #boxes: AgentProcess[] = [];
   /** The brokers of each site's boxes, which stand in for multicast DNS. */
   readonly #peers = new Map<string, string[]>();
@@ -158,6 +160,7 @@ export class Office extends Desk {
       http,
       mqtt,
       key: join(card, "trivet/trivet-key"),
+      ...this.boxBuild,
       args: [...files, "--app-dir", `${card}-apps`, ...peers, ...flags.filter((flag) => !isForCard(flag))],
     });
     this.#boxes.push(box);
