@@ -154,8 +154,8 @@ function dropStrangers({ ranges, others, isEncryptionRequired }: BoxSpec): strin
 /** Keeps a box with several networks from routing between them. Bridges and DNAT also cover the containers of Docker and Podman. */
 const FORWARD_ONLY_FOR_PODS = chain("no_router", [
   "type filter hook forward priority filter",
-  "meta iifkind bridge accept",
-  "meta oifkind bridge accept",
+  'meta iifkind "bridge" accept',
+  'meta oifkind "bridge" accept',
   "ct status dnat accept",
   "counter drop",
 ]);
