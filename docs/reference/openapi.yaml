@@ -2356,7 +2356,9 @@ paths:
             type: string
         - name: stolen
           in: query
-          description: Also changes the cluster key. The node may then still be reachable.
+          description: >-
+            Also changes the cluster key, revokes all admin tokens but the caller's, and replaces the apps' tokens. The node may then still
+            be reachable.
           schema:
             type: boolean
         - name: force
@@ -2390,6 +2392,23 @@ paths:
                     type:
                       - string
                       - 'null'
+                  tokens:
+                    description: What has become of the access tokens. It is present only with `stolen`.
+                    type: object
+                    properties:
+                      revoked:
+                        description: The names of the revoked tokens.
+                        type: array
+                        items:
+                          type: string
+                      kept:
+                        description: The names of those that stay valid, and may have been on the box.
+                        type: array
+                        items:
+                          type: string
+                    required:
+                      - revoked
+                      - kept
                 required:
                   - removed
                   - warning
@@ -2672,12 +2691,55 @@ paths:
       operationId: revokeAccessToken
       tags:
         - Keys and tokens
-      summary: Revokes an access token, and aborts its running requests.
-      description: 'Revokes an access token, and aborts its running requests. Role: `admin`.'
+      summary: Revokes an access token and the join tokens that were made with it, and aborts its running requests.
+      description: 'Revokes an access token and the join tokens that were made with it, and aborts its running requests. Role: `admin`.'
       x-role: admin
       parameters:
         - name: name
           in: path
+          description: The access token's name.
+          required: true
+          schema:
+            type: string
+        - name: cascade
+          in: query
+          description: >-
+            Also revokes the access tokens that were made with it, directly or not. Without this, the request fails with
+            `token-has-descendants` if there are any.
+          schema:
+            type: boolean
+      responses:
+        '200':
+          description: Success.
+          content:
+            application/json:
+              schema:
+                type: object
+                properties:
+                  revoked:
+                    description: The access token's name.
+                    type: string
+                  descendants:
+                    description: The names of the other access tokens that were revoked.
+                    type: array
+                    items:
+                      type: string
+                required:
+                  - revoked
+                  - descendants
+        default:
+          $ref: '#/components/responses/Error'
+  /cluster/adopt:
+    post:
+      operationId: adoptAccessToken
+      tags:
+        - Keys and tokens
+      summary: Makes the caller the maker of an access token, which then stays when its former maker is revoked.
+      description: 'Makes the caller the maker of an access token, which then stays when its former maker is revoked. Role: `admin`.'
+      x-role: admin
+      parameters:
+        - name: name
+          in: query
           description: The access token's name.
           required: true
           schema:
@@ -2690,11 +2752,11 @@ paths:
               schema:
                 type: object
                 properties:
-                  revoked:
+                  adopted:
                     description: The access token's name.
                     type: string
                 required:
-                  - revoked
+                  - adopted
         default:
           $ref: '#/components/responses/Error'
   /cluster/tokens:
@@ -3845,6 +3907,8 @@ components:
         - an-add-on-is-disabled
         - metrics-are-not-sent
         - kubernetes-versions-differ
+        - pod-traffic-is-not-encrypted
+        - a-box-cannot-encrypt
         - a-box-ignores-its-address-range
         - failover-does-not-work
         - a-table-is-not-captured
@@ -4330,6 +4394,11 @@ components:
         tokenRevision:
           description: The highest revision of the site's access tokens, or 0. It rises when a token is created.
           type: integer
+        tokenMakers:
+          description: The ids of the grants with which the site's access tokens were made. Absent if there are none.
+          type: array
+          items:
+            type: string
         health:
           description: The worst severity among `problems`, as a word.
           type: string
@@ -4367,6 +4436,13 @@ components:
               - severity
               - subject
               - text
+        cutOff:
+          description: >-
+            The ids of boxes that have reached the broker without a quorum. They add this field to the last report, so that the site's other
+            boxes do not remove them.
+          type: array
+          items:
+            type: string
         nodes:
           description: The number of reachable boxes.
           type: integer
