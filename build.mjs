@@ -5,6 +5,7 @@ import { createHash } from "node:crypto";
 import { chmod, copyFile, mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { isBuiltin } from "node:module";
 import { basename, extname, join, relative, sep } from "node:path";
+import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { loadAll } from "js-yaml";
@@ -132,10 +133,23 @@ const PATCHES = [
 /** The other client of `pg` needs a native addon, which no box has. */
 const withoutNativePg = patch("pg", /node_modules.pg.lib.index\.js$/, [["require('./native')", "Client"]]);
 
-/** The library's file of lookup tables is CommonJS, so esbuild cannot leave out the largest one, which nothing of ours reads. */
-const withoutBluetooth = patch("systeminformation", /systeminformation.dist.common.mappings\.js$/, [
+/** The library's file of lookup tables is CommonJS, so esbuild cannot leave out those whose results nothing of ours reads. */
+const withoutUnusedTables = patch("systeminformation", /systeminformation.dist.common.mappings\.js$/, [
   ["exports.bluetoothVendors = {", "void {"],
+  ["exports.JEDEV_RAM_manufacturers = {", "void {"],
+  ["const AMDBaseFrequencies = {", "const AMDBaseFrequencies = {}; void {"],
 ]);
+
+/** esbuild puts all of a file into one chunk, and js-yaml is one file. See `format-yaml.ts`. */
+const yamlWriterApart = {
+  name: "yaml-writer-apart",
+  setup({ onResolve }) {
+    const path = fileURLToPath(import.meta.resolve("js-yaml"));
+    onResolve({ filter: /^js-yaml$/ }, ({ importer }) =>
+      importer.endsWith("format-yaml.ts") ? { path, suffix: "?writer" } : undefined,
+    );
+  },
+};
 
 /**
  * esbuild makes one chunk for each combination of dynamic imports that share a file. It does not know that the agent is already loaded when
@@ -172,7 +186,7 @@ const BUNDLE = {
   target: "node26",
   // `mqtt` requires the CommonJS build of `lru-cache` and the agent imports the ES module, which would bundle both.
   alias: { ...NODE_HAS, "lru-cache": "./node_modules/lru-cache/dist/esm/index.js" },
-  plugins: [stubs, versionsOnly, ...PATCHES, splitByService],
+  plugins: [stubs, versionsOnly, ...PATCHES, yamlWriterApart, splitByService],
   define: { ...COMMONJS_GLOBALS, TRIVET_VERSION: JSON.stringify(version) },
   banner: { js: COMMONJS_BANNER },
   legalComments: "none",
@@ -187,7 +201,7 @@ const { metafile } = await build({
 });
 const programs = await build({
   ...BUNDLE,
-  plugins: [...BUNDLE.plugins, withoutBluetooth],
+  plugins: [...BUNDLE.plugins, withoutUnusedTables],
   entryPoints: PROGRAMS,
 });
 

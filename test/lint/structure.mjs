@@ -22,7 +22,7 @@ const LEVELS = [
 const FOLDERS = {
   platform: {
     layers: [".", "async", "encoding", "crypto", "files", "limits", "process", "text"],
-    packages: ["node:*", "@noble/curves/*", "lossless-json", "protobufjs/minimal.js"],
+    packages: ["node:*", "@noble/curves/*", "js-yaml", "lossless-json", "protobufjs/minimal.js"],
   },
   "core/config": {
     folders: ["platform/encoding/codec.ts"],

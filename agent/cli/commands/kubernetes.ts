@@ -3,8 +3,8 @@ import { once } from "node:events";
 import { copyFile, open, readFile, rm } from "node:fs/promises";
 import { constants } from "node:os";
 import { basename, dirname, join } from "node:path";
-import { dump } from "js-yaml";
 import { systemErrorCode } from "../../platform/files/directory.ts";
+import { formatYaml } from "../../platform/text/format-yaml.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import {
   ADMIN_KUBECONFIG,
@@ -111,7 +111,9 @@ export const kubeconfigCommand: Command = {
         : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
     const servers = new Map(server === undefined ? [...site, ...apiServerUrls(spec)] : [["trivet", server]]);
     await recordCertificate(args, user, role);
-    process.stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
+    process.stdout.write(
+      formatYaml(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }),
+    );
   },
 };
 
