@@ -4,7 +4,7 @@ import { copyFile, open, readFile, rm } from "node:fs/promises";
 import { constants } from "node:os";
 import { basename, dirname, join } from "node:path";
 import { systemErrorCode } from "../../platform/files/directory.ts";
-import { formatYaml } from "../../platform/text/format-yaml.ts";
+import { dump } from "../../platform/text/format-yaml.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import {
   ADMIN_KUBECONFIG,

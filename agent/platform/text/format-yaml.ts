@@ -1,2 +1,2 @@
 /** Only commands write YAML. The build gives this file its own copy of the library, so that an agent loads only the parser. */
-export { dump as formatYaml } from "js-yaml";
+export { dump } from "js-yaml";

@@ -5,7 +5,7 @@ import { readTextFile } from "../../../cli/read-text-file.ts";
 import { parseYaml } from "../../../core/config/parse-yaml.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
-import { formatYaml } from "../../../platform/text/format-yaml.ts";
+import { dump } from "../../../platform/text/format-yaml.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { checkDocument, type FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
 import { formatVersion } from "../../../services/fleet/document/format-version.ts";
@@ -44,7 +44,7 @@ function withFields(text: string, fields: object): string {
   let edited = text.replaceAll("\r\n", "\n").replace(/\n?$/, "\n");
   for (const [name, value] of Object.entries(fields)) {
     const block = new RegExp(`^${RegExp.escape(name)}:.*\\n(?:[ -].*\\n)*`, "m");
-    const lines = formatYaml({ [name]: value });
+    const lines = dump({ [name]: value });
     const isFirst = name === "version";
     edited = block.test(edited)
       ? edited.replace(block, () => lines)
@@ -124,6 +124,6 @@ function isYamlOf(value: unknown, text: string): boolean {
 
 /** Formats `value` so that `parseExactly` reads it back. Falls back to JSON if js-yaml spells a number differently, such as 1.e-7. */
 export function formatYaml(value: object): string {
-  const text = formatYaml(value);
+  const text = dump(value);
   return isYamlOf(value, text) ? text : toText(value);
 }
