@@ -111,9 +111,7 @@ export const kubeconfigCommand: Command = {
         : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
     const servers = new Map(server === undefined ? [...site, ...apiServerUrls(spec)] : [["trivet", server]]);
     await recordCertificate(args, user, role);
-    process.stdout.write(
-      formatYaml(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }),
-    );
+    process.stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
   },
 };
 
