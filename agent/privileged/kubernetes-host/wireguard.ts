@@ -10,7 +10,7 @@ import {
   RUN_DIRECTORY,
   WIREGUARD_PORT,
 } from "../../services/kubernetes/box-layout.ts";
-import type { BoxPlace, BoxSpec } from "../../services/kubernetes/box-spec.ts";
+import type { BoxPlace, BoxSpec, Peer } from "../../services/kubernetes/box-spec.ts";
 import { chain, findLink, runIp } from "./network-tools.ts";
 import { findTool, runTool } from "./run-tool.ts";
 import type { Supervisor } from "./supervisor.ts";
@@ -49,7 +49,10 @@ export async function openWireGuard(supervisor: Supervisor): Promise<string | nu
       if (!/Unknown device type|not supported/.test(messageOf(error))) throw error;
       if (findTool("wireguard-go") === null) return "its kernel has no WireGuard";
       // wg-quick does the same. The program exits when its link is deleted.
-      await supervisor.startDaemon("wireguard-go", [WIREGUARD_LINK]);
+      const failure = await supervisor
+        .startDaemon("wireguard-go", [WIREGUARD_LINK])
+        .then(() => null, messageOf);
+      if (failure !== null) return failure;
     }
   }
   await runIp([`link set ${WIREGUARD_LINK} mtu ${MTU} up`]);
@@ -83,7 +86,8 @@ export async function configureWireGuard(spec: BoxSpec): Promise<void> {
   await runIp([
     ...stale.map(({ dst }) => `route delete ${dst} table ${TABLE}`),
     ...routes.map((address) => `route replace ${address} dev ${WIREGUARD_LINK} table ${TABLE}`),
-    ...((await hasRule()) ? [] : [`rule add ${RULE}`]),
+    // systemd-networkd deletes all rules that are neither its own nor the kernel's.
+    ...((await hasRule()) ? [] : [`rule add ${RULE} protocol kernel`]),
   ]);
 }
 
@@ -120,11 +124,15 @@ export function wireGuardChains(spec: BoxSpec): readonly string[] {
   ];
 }
 
-/** Returns the addresses of the boxes that pods reach through the tunnel. On a LAN within the pods' range, the tunnel would enter itself. */
-function tunnelledAddresses({ ranges, others }: BoxSpec): readonly string[] {
-  return others
-    .filter(({ isEncrypted, address }) => isEncrypted && !isOverlapping(address, ranges.pods))
-    .map(({ address }) => address);
+/** Returns the addresses of the boxes that pods reach through the tunnel. */
+function tunnelledAddresses(spec: BoxSpec): readonly string[] {
+  return spec.others.flatMap((box) => (box.isEncrypted ? addressesOf(spec, box) : []));
+}
+
+/** Returns a box's addresses on the LAN. If that lies within the pods' range, it returns none, because the tunnel would enter itself. */
+function addressesOf({ ranges, siteAddress }: BoxSpec, box: Peer): readonly string[] {
+  if (box.isAbsent || isOverlapping(box.address, ranges.pods)) return [];
+  return box.hasSiteAddress && siteAddress !== null ? [box.address, siteAddress] : [box.address];
 }
 
 async function hasRule(): Promise<boolean> {
@@ -137,7 +145,7 @@ function describeLink(spec: BoxSpec): string {
     "[Peer]",
     `PublicKey = ${publicKeyOf(spec, box)}`,
     `Endpoint = ${box.address}:${WIREGUARD_PORT}`,
-    `AllowedIPs = ${podNetworkOf(spec.ranges, box.subnet)}, ${box.address}/32`,
+    `AllowedIPs = ${[podNetworkOf(spec.ranges, box.subnet), ...addressesOf(spec, box)]}`,
     `PersistentKeepalive = ${KEEPALIVE_S}`,
   ]);
   const privateKey = privateKeyOf(spec, spec).toString("base64");

@@ -155,6 +155,11 @@ export class Failover implements Service {
     };
   }
 
+  /** The node id of the box that was last chosen to hold the site address. */
+  get holder(): string | null {
+    return this.#allRecords.entries().find(([, { record }]) => record.holdsAddress)?.[0] ?? null;
+  }
+
   status(): FailoverReport {
     const { boxes, holder } = this.#survey();
     return {

@@ -50,6 +50,9 @@ const PEER = object({
   isEncrypted: v.optional(v.boolean(), false),
   /** True if the box is up, but has long been silent in the tunnel. */
   isStalled: v.optional(v.boolean(), false),
+  /** True if neither its agent nor its tunnel responds. Another machine may then get its address. */
+  isAbsent: v.optional(v.boolean(), false),
+  hasSiteAddress: v.optional(v.boolean(), false),
 });
 export type Peer = Parsed<typeof PEER>;
 

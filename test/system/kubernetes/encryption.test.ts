@@ -179,6 +179,11 @@ t.test("pod traffic between boxes", async (t) => {
 
   await step("the switch shows no payload, and no forged packet arrives", async (t) => {
     for (const [way, send] of Object.entries(ways)) t.equal(await countCardsOnSwitch(send), 0, way);
+    // At least one of these pods is not on the box that has the site address.
+    for (const name of ["near", "far"]) {
+      const send = () => inPod(name, `timeout 10 wget -qO- ${SITE}:${NODE_PORT}/receipt`);
+      t.equal(await countCardsOnSwitch(send), 0, `${name} to the site address`);
+    }
     t.equal(await countForgedArrivals(), 0);
     t.match(await inPod("near", `ping -c 1 -s 1472 ${till}`), "1 packets received", "a full packet passes");
     t.equal(await inPod("near", `wget -qO- ${service}/cgi-bin/peer`), near);
@@ -227,6 +232,11 @@ t.test("pod traffic between boxes", async (t) => {
     const peersOf = async (box: Box) => (await box.run(["wg", "show", "trivet-wg", "peers"])).split("\n");
     const known = await peersOf(three);
     await three.cutPower();
+    const [program = "", ...args] = stranger.enter;
+    await run(program, [...args, "ip", "address", "add", `${three.address}/32`, "dev", "eth0"]);
+    const ping = () => inPod("near", `ping -c 1 -W 2 ${three.address}`);
+    await t.resolves(eventually("a printer with the box's address responds", ping, 60_000));
+    await run(program, [...args, "ip", "address", "delete", `${three.address}/32`, "dev", "eth0"]);
     await one.trivet("node", "remove", "--stolen", three.name, "--yes");
     for (const box of [one, two])
       await eventually(`${box.name} has one peer, with a new key`, async () => {
@@ -239,8 +249,9 @@ t.test("pod traffic between boxes", async (t) => {
 
   await step("the tunnel follows new addresses", async (t) => {
     await shop.network.renumber("10.77.1");
-    await eventually("the shop sells", () => buy(`${two.address}:${NODE_PORT}`));
+    const sell = () => eventually("the shop sells", () => buy(`${two.address}:${NODE_PORT}`));
+    await sell();
     t.match(await two.run(["wg", "show", "trivet-wg", "endpoints"]), `${one.address}:6445`);
-    t.equal(await countCardsOnSwitch(() => buy(`${two.address}:${NODE_PORT}`)), 0);
+    t.equal(await countCardsOnSwitch(sell), 0);
   });
 });

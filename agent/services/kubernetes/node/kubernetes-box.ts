@@ -82,7 +82,7 @@ interface KubernetesBoxOptions extends Context, MetricsSources {
   readonly kv: Pick<KvService, "revision">;
   readonly directory: Directory;
   readonly bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle" | "keyMismatches">;
-  readonly failover: Pick<Failover, "lease" | "takeovers" | "renewSoon">;
+  readonly failover: Pick<Failover, "lease" | "takeovers" | "renewSoon" | "holder">;
   /** Adds a listener for SQL that requires TLS and an access token. */
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
   /** See `FleetService.revokedPeople`. */
@@ -539,7 +539,8 @@ export class KubernetesBox implements Service {
       isEncryptionRequired: roster.isEncryptionRequired === true,
     };
     reconciler.ensure("check kubeconfigs", spec.certificates, () => this.#kubeconfigs.serve(spec));
-    const isRouted = spec.others.every((box) => hostNetwork.hasRouteTo(spec.ranges, box));
+    const hasNoRoutes = spec.isEncryptionRequired && this.#encryption.state === "missing";
+    const isRouted = hasNoRoutes || spec.others.every((box) => hostNetwork.hasRouteTo(spec.ranges, box));
     const repeatMs = isRouted ? REAPPLY_MS : REROUTE_MS;
     const apply = async (): Promise<void> =>
       this.#encryption.noteApplied(spec, await callHost("apply", spec));

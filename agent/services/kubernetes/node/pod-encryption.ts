@@ -24,6 +24,7 @@ import { changeRoster, type Roster } from "./roster.ts";
 interface PodEncryptionOptions extends LoopContext {
   readonly nodeId: string;
   readonly objects: ObjectsService;
+  readonly failover: { readonly holder: string | null };
   readonly isUpdating: () => boolean | null;
 }
 
@@ -32,9 +33,18 @@ interface Site {
   readonly states: BoxStates;
 }
 
+interface Tunnel {
+  /** True if the other box says that it can encrypt, so that the tunnel should work. */
+  readonly isExpected: boolean;
+  /** Null while the tunnel works. */
+  failingSinceMs: number | null;
+}
+
 /** How often a tunnel that works is tested. */
 const TEST_MS = 15_000;
 const RETEST_MS = 500;
+/** This allows for three tests. */
+const ABSENT_MS = 10_000;
 /** WireGuard itself begins a new handshake after 15 s without a reply. */
 const STALLED_MS = 25_000;
 /** By this time, a tunnel that was reset for being stalled has had two more handshakes. */
@@ -64,8 +74,8 @@ export class PodEncryption {
   /** The spec that the root program has applied last. */
   #applied: BoxSpec | null = null;
   #whyNoWireGuard: string | null = null;
-  /** For each box that is up and can encrypt, by name: null if its tunnel works, and otherwise since when it has not. */
-  #failingSinceMs = new Map<string, number | null>();
+  /** By the name of the other box. Pods outlive their agent, so a box that is down has a tunnel too. */
+  #tunnels = new Map<string, Tunnel>();
   #isInUse = false;
   #isSteady = true;
 
@@ -90,7 +100,7 @@ export class PodEncryption {
     if (this.#whyNoWireGuard !== null)
       return [unhealthy(`This box cannot encrypt: ${this.#whyNoWireGuard}.`)];
     return this.#applied.others
-      .filter(({ name }) => this.#hasFailedFor(name, REPORT_MS))
+      .filter(({ name }) => this.#isStalled(name, REPORT_MS))
       .map(({ name }) =>
         unhealthy(
           `Pods on this box cannot reach pods on ${name}. Allow UDP port ${WIREGUARD_PORT} between the boxes.`,
@@ -106,11 +116,18 @@ export class PodEncryption {
   }
 
   toPeer(box: BoxPlace, site: Site): Peer {
+    const state = stateOf(box, site);
     // Pods still use the API server of a box that cannot encrypt, so the way to that box's own address must not be a tunnel.
     const isEncrypted = site.roster.isEncryptionRequired
-      ? stateOf(box, site)?.wireGuard !== "missing"
-      : this.#failingSinceMs.get(box.name) === null;
-    return { ...box, isEncrypted, isStalled: this.#hasFailedFor(box.name, STALLED_MS) };
+      ? state?.wireGuard !== "missing"
+      : this.#tunnels.get(box.name)?.failingSinceMs === null;
+    return {
+      ...box,
+      isEncrypted,
+      isStalled: this.#isStalled(box.name, STALLED_MS),
+      isAbsent: state === undefined && this.#hasFailedFor(box.name, ABSENT_MS),
+      hasSiteAddress: site.roster.boxes[this.#options.failover.holder ?? ""]?.name === box.name,
+    };
   }
 
   /** `client` is null while this box's API server is not ready. */
@@ -128,13 +145,18 @@ export class PodEncryption {
 
   #testTunnels(spec: BoxSpec | null, site: Site): void {
     const { reconciler, clock } = this.#options;
-    const before = this.#failingSinceMs;
-    this.#failingSinceMs = new Map();
+    const before = this.#tunnels;
+    this.#tunnels = new Map();
     this.#isSteady = true;
     if (spec === null) return;
-    for (const { name, subnet } of spec.others.filter((box) => canEncrypt(stateOf(box, site)))) {
-      const sinceMs = before.getOrInsert(name, clock.nowMs());
-      this.#failingSinceMs.set(name, sinceMs);
+    for (const box of spec.others.filter((each) => stateOf(each, site)?.wireGuard !== "missing")) {
+      const { name, subnet } = box;
+      const isExpected = canEncrypt(stateOf(box, site));
+      const known = before.get(name);
+      // A box that has just come or gone gets its full time.
+      const failingSinceMs = known?.failingSinceMs === null ? null : clock.nowMs();
+      const tunnel = known?.isExpected === isExpected ? known : { isExpected, failingSinceMs };
+      this.#tunnels.set(name, tunnel);
       const target = {
         localAddress: bridgeAddressOf(spec.ranges, spec.subnet),
         host: bridgeAddressOf(spec.ranges, subnet),
@@ -142,17 +164,22 @@ export class PodEncryption {
       };
       const test = async (): Promise<void> => {
         const isWorking = (await knock(target)) !== "unreachable";
-        this.#failingSinceMs.set(name, isWorking ? null : (this.#failingSinceMs.get(name) ?? clock.nowMs()));
+        tunnel.failingSinceMs = isWorking ? null : (tunnel.failingSinceMs ?? clock.nowMs());
       };
-      const isExpected = sinceMs !== null && !this.#hasFailedFor(name, REPORT_MS);
-      if (isExpected) this.#isSteady = false;
-      reconciler.ensure(`test the tunnel to ${name}`, target, test, isExpected ? RETEST_MS : TEST_MS);
+      const isInDoubt =
+        tunnel.failingSinceMs !== null && !this.#hasFailedFor(name, isExpected ? REPORT_MS : ABSENT_MS);
+      if (isInDoubt) this.#isSteady = false;
+      reconciler.ensure(`test the tunnel to ${name}`, target, test, isInDoubt ? RETEST_MS : TEST_MS);
     }
+  }
+
+  #isStalled(name: string, ms: number): boolean {
+    return this.#tunnels.get(name)?.isExpected === true && this.#hasFailedFor(name, ms);
   }
 
   #hasFailedFor(name: string, ms: number): boolean {
     const nowMs = this.#options.clock.nowMs();
-    return nowMs - (this.#failingSinceMs.get(name) ?? nowMs) >= ms;
+    return nowMs - (this.#tunnels.get(name)?.failingSinceMs ?? nowMs) >= ms;
   }
 
   #requireIfAllEncrypt({ roster, states }: Site): void {
