@@ -44,32 +44,40 @@ const KEYS_LEFT_OUT =
  * Writes a backup to `path`, or to stdout for `-`, and resolves with its size in bytes. An interrupted download leaves no partial
  * file and does not touch an existing one.
  */
-export function fetchBackup(
+export async function fetchBackup(
   apis: readonly ApiAddress[],
   wanted: WantedBackup,
   path: string,
 ): Promise<number> {
+  return (await downloadFromAny(apis, wanted, path)).bytes;
+}
+
+function downloadFromAny(
+  apis: readonly ApiAddress[],
+  wanted: WantedBackup,
+  path: string,
+): Promise<Downloaded> {
   const { isSql, hasKeys, isReplaced } = wanted;
   const query = isSql ? "fmt=sql" : `only=${hasKeys || isReplaced ? "all" : "sql"}`;
   return firstApi(apis, async (api) => {
-    const { bytes, lacksKeys } = await download(api, wanted, query, path).catch((error: unknown) => {
+    const downloaded = await download(api, wanted, query, path).catch((error: unknown) => {
       if (!isTrivetError(error, "no-backup-space")) throw error;
       return makeBackupHere(api, wanted, path);
     });
-    if (hasKeys && lacksKeys) process.stderr.write(KEYS_LEFT_OUT);
-    return bytes;
+    if (hasKeys && downloaded.lacksKeys) process.stderr.write(KEYS_LEFT_OUT);
+    return downloaded;
   });
 }
 
 /** Moves the data that a restore has replaced from the boxes to `path`. Resolves with false if the agent has none. */
 export async function takeReplaced(apis: readonly ApiAddress[], path: string): Promise<boolean> {
-  try {
-    await fetchBackup(apis, { isReplaced: true }, path);
-  } catch (error) {
-    if (isTrivetError(error, "not-found")) return false;
+  const downloaded = await downloadFromAny(apis, { isReplaced: true }, path).catch((error: unknown) => {
+    if (isTrivetError(error, "not-found")) return null;
     throw error;
-  }
-  await callAgent(apis, "/db/replaced", "DELETE");
+  });
+  if (downloaded === null) return false;
+  // Another restore may have replaced more data meanwhile.
+  await callAgent(apis, `/db/replaced?revision=${downloaded.revision}`, "DELETE");
   return true;
 }
 
@@ -103,7 +111,8 @@ function download(
       // The callback can ignore errors, because an error destroys both streams and `saveAs` then throws it.
       const content = pipe(incoming, meter, () => undefined);
       await saveAs(to, content);
-      return { bytes: progress.bytes, lacksKeys: incoming.headers["trivet-left-out"] === "etcd" };
+      const { "trivet-left-out": leftOut, "trivet-revision": revision } = incoming.headers;
+      return { bytes: progress.bytes, lacksKeys: leftOut === "etcd", revision: Number(revision ?? 0) };
     } catch (error) {
       const isBroken = signal.aborted || systemErrorCode(error) === "ECONNRESET";
       const reason = signal.aborted ? signal.reason : error;
@@ -184,6 +193,8 @@ interface Downloaded {
   readonly bytes: number;
   /** True if the cluster has etcd keys that the file does not include. */
   readonly lacksKeys: boolean;
+  /** Identifies the replaced data, if that was wanted. */
+  readonly revision: number;
 }
 
 /**
@@ -213,7 +224,7 @@ async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: strin
   const { size: bytes } = await stat(backupPath);
   await rm(sqlPath);
   await saveAs(path, createReadStream(backupPath));
-  return { bytes, lacksKeys: raw.lacksKeys && keysPath === null };
+  return { ...raw, bytes, lacksKeys: raw.lacksKeys && keysPath === null };
 }
 
 /** Whether `directory` is safe from other users, such as the agent's user. SQLite would follow a symlink that they planted there. */

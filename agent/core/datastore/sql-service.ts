@@ -130,13 +130,19 @@ export interface Replaced {
   readonly paths: ReplacedPaths;
 }
 
+/** Keeps other restores out. Dispose of it after the load. */
+export interface Kept extends AsyncDisposable {
+  /** For `ReplacedData.release`. */
+  readonly revision: number;
+}
+
 /** Has the replicas keep what a restore replaces, until it is saved. See `REPLACED_KEY`. The methods reject as `ObjectsService` does. */
 export interface ReplacedData {
   /**
-   * Call this before the load. `savedTo` says whether the site or the client saves the copy. Resolves with the revision for `release`.
-   * Rejects with `conflict` if the copy of an earlier restore has not been saved.
+   * Call this before the load. `savedTo` says whether the site or the client saves the copy. Rejects with `conflict` if
+   * another restore is loading, or if the copy of an earlier one has not been saved.
    */
-  keep(savedTo: "repository" | "file"): Promise<number>;
+  keep(savedTo: "repository" | "file"): Promise<Kept>;
   /** Resolves with null if this node has no copy. */
   find(): Promise<Replaced | null>;
   /** Opens one of `Replaced.paths`. */

@@ -212,7 +212,7 @@ export const PROBLEM_KINDS = {
   "writes-may-be-missing": {
     severity: "warning",
     remedy:
-      "Bring that box back, and run `trivet node salvage FILE` on it if it has more writes. If it is dead, add `--from DIR` to read its card. Then run `trivet node dismiss NAME`.",
+      "Once that box is back, run `trivet node salvage FILE` on it if it has more writes. If it is dead, add `--from DIR` to read its card. Then run `trivet node dismiss NAME`.",
     deskRemedy:
       "Have the box switched on, or its card sent to you. If it has more writes, run `trivet --site SITE node salvage FILE --node NAME`. Then run `trivet --site SITE node dismiss NAME`.",
   },

@@ -12,6 +12,7 @@ export const YEAR_MS = 366 * UNIT_MS.d;
 const RULES: readonly {
   readonly ageMsMax: number;
   readonly keeps: "first" | "last";
+  readonly isOnlyForReplaced?: true;
   slot(backup: Backup, part: BackupPart): string;
 }[] = [
   { ageMsMax: UNIT_MS.d, keeps: "first", slot: ({ id }) => id },
@@ -20,6 +21,8 @@ const RULES: readonly {
   { ageMsMax: YEAR_MS, keeps: "first", slot: seriesIn("YYYY-MM") },
   // This is the last state of a lost cluster, of a volume before it was replaced, and of a site before a theft.
   { ageMsMax: YEAR_MS, keeps: "last", slot: seriesIn("") },
+  // These undo a restore.
+  { ageMsMax: YEAR_MS, keeps: "first", isOnlyForReplaced: true, slot: ({ id }) => id },
   // The desk cannot tell whether a claim still exists.
   { ageMsMax: Infinity, keeps: "last", slot: (_, { claim }) => claim ?? "" },
 ];
@@ -35,9 +38,10 @@ export function selectKept(backups: readonly Backup[], nowMs: number): ReadonlyS
   const inOrder = backups.toSorted((a, b) => a.arrivedMs - b.arrivedMs);
   const endMs = Math.min(nowMs, inOrder.at(-1)?.arrivedMs ?? nowMs);
   return new Set(
-    RULES.flatMap(({ ageMsMax, keeps, slot }) => {
+    RULES.flatMap(({ ageMsMax, keeps, isOnlyForReplaced, slot }) => {
+      const covered = inOrder.filter(({ isReplaced }) => isReplaced || !isOnlyForReplaced);
       // A later entry of a map replaces an earlier one.
-      const entries = (keeps === "last" ? inOrder : inOrder.toReversed()).flatMap((backup) =>
+      const entries = (keeps === "last" ? covered : covered.toReversed()).flatMap((backup) =>
         backup.parts.map((part) => [slot(backup, part), backup] as const),
       );
       return [...new Map(entries).values()].filter(({ arrivedMs }) => endMs - arrivedMs <= ageMsMax);

@@ -15,6 +15,8 @@ export interface Backup {
   /** The id of the cluster that made it. A site that is rebuilt on new boxes gets another. */
   readonly cluster: string;
   readonly parts: readonly BackupPart[];
+  /** Set if it holds what a restore has replaced. Its last writes are in no other backup. */
+  readonly isReplaced?: boolean;
 }
 
 export interface BackupPart {
@@ -33,12 +35,15 @@ export function holdsDatabase({ parts }: Backup): boolean {
 }
 
 /** What a snapshot's tags say about it. */
-type Contents = Pick<Backup, "cluster" | "parts">;
+type Contents = Pick<Backup, "cluster" | "parts" | "isReplaced">;
+const REPLACED_TAG = "replaced";
 
 /** Returns the arguments of a `restic backup` that runs in the directory that holds the parts. */
-export function backupArguments({ cluster, parts, takenMs }: Contents & Pick<Backup, "takenMs">): string[] {
+export function backupArguments(backup: Contents & Pick<Backup, "takenMs">): string[] {
+  const { cluster, parts, isReplaced, takenMs } = backup;
   const time = new Date(takenMs).toISOString().slice(0, 19).replace("T", " ");
   const tags = parts.map(({ name, bytes, claim }) => `--tag=part=${name};${bytes};${claim ?? ""}`);
+  if (isReplaced) tags.push(`--tag=${REPLACED_TAG}`);
   // restic skips unchanged files only if an earlier snapshot has the same host.
   const flags = ["--host=trivet", `--time=${time}`, `--tag=cluster=${cluster}`, ...tags];
   return ["backup", ...flags, ...parts.map(({ name }) => name)];
@@ -52,6 +57,7 @@ export function parseTags(tags: readonly string[]): Contents {
     parts: matches(/^part=([a-z0-9-]{1,64});(\d{1,15});([a-z0-9-]{1,63}\/[a-z0-9.-]{1,253})?$/).map(
       ([, name = "", bytes, claim = null]) => ({ name, bytes: Number(bytes), claim }),
     ),
+    ...(tags.includes(REPLACED_TAG) && { isReplaced: true }),
   };
 }
 

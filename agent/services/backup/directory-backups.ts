@@ -1,4 +1,4 @@
-import { readdir, rename, rm, stat, writeFile } from "node:fs/promises";
+import { readdir, readFile, rename, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import type { Settings } from "../../core/config/settings.ts";
 import type { DatabaseService } from "../../core/datastore/sql-service.ts";
@@ -7,7 +7,9 @@ import type { Service } from "../../core/status/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
 import { formatTimeStamp, parseTimeStamp } from "../../platform/clock.ts";
-import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
+import { bool, json, list, object, text, uint } from "../../platform/encoding/codec.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { syncDirectory, systemErrorCode, unlessMissing } from "../../platform/files/directory.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
@@ -45,18 +47,31 @@ interface BackupReport {
   readonly fault: string | null;
 }
 
+/** What a hidden file beside the backups says about the newest one. */
+interface Newest {
+  readonly stamp: string;
+  /** See `TokenWatch`. */
+  readonly tokens: readonly number[];
+  /** True if only a revocation has caused it. The next backup replaces it, so that revocations cannot push out the older ones. */
+  readonly isExtra: boolean;
+}
+
+const NEWEST = json(object<Newest>({ stamp: text, tokens: list(uint), isExtra: bool }));
+
 /**
- * Writes a backup named like `<prefix>-20261219T180501Z.db` whenever the newest is `backup-interval` old, or has a revoked token. A file gets its final name once it
- * is complete, verified and durable. Only then are the oldest files removed. The file names are the schedule's only state, so it needs
- * neither the other boxes nor the uplink.
+ * Writes a backup named like `<prefix>-20261219T180501Z.db` every `backup-interval`, and whenever the newest has a revoked token. A file
+ * gets its final name once it is complete, verified and durable. Only then are the oldest files removed. The directory is the schedule's
+ * only state, so it needs neither the other boxes nor the uplink.
  */
 export class DirectoryBackups implements Service {
   readonly #options: DirectoryBackupsOptions;
   readonly #backoff: Backoff;
   readonly #watch: TokenWatch;
-  /** The tokens in the newest backup. After a start, those that exist then are assumed. */
-  #tokens: readonly number[] | null = null;
+  /** Null until it has been read, or if the newest backup is a regular one without tokens. */
+  #newest: Newest | null = null;
   #newestMs: number | null = null;
+  /** The time of the newest backup that is not an extra one. */
+  #regularMs: number | null = null;
   #failures = 0;
   /** False if this node had no replica when the last backup was due. */
   #hasData = true;
@@ -81,8 +96,7 @@ export class DirectoryBackups implements Service {
       "now",
     );
     this.#watch = new TokenWatch(options, () => {
-      this.#tokens ??= this.#watch.revisions;
-      if (this.#failure === null && this.#watch.isAnyRevoked(this.#tokens)) task.wake();
+      if (this.#failure === null && this.#isOutdated) task.wake();
     });
   }
 
@@ -125,10 +139,13 @@ export class DirectoryBackups implements Service {
 
   /** Makes a backup if one is due. Resolves with the time until the next check. */
   async #maybeBackUp(): Promise<number> {
-    this.#newestMs = await this.#findNewest();
-    if (this.#dueInMs === 0) this.#newestMs = await this.#backUp();
+    await this.#readDirectory();
+    if (this.#dueInMs === 0 || this.#isOutdated) {
+      await this.#backUp();
+      await this.#readDirectory();
+    }
     this.#nothingIsDue({ hasData: true });
-    return Math.min(this.#dueInMs, SLEEP_MS_MAX);
+    return this.#isOutdated ? 0 : Math.min(this.#dueInMs, SLEEP_MS_MAX);
   }
 
   async #waitAfter(error: unknown): Promise<number> {
@@ -151,8 +168,23 @@ export class DirectoryBackups implements Service {
   }
 
   get #dueInMs(): number {
-    if (this.#newestMs === null || this.#watch.isAnyRevoked(this.#tokens ?? [])) return 0;
-    return Math.max(0, this.#intervalMs - Math.abs(this.#options.clock.wallMs() - this.#newestMs));
+    if (this.#regularMs === null) return 0;
+    return Math.max(0, this.#intervalMs - Math.abs(this.#options.clock.wallMs() - this.#regularMs));
+  }
+
+  /** True if the newest backup may have a revoked token. If the stamps differ, the backup that was to follow it has been interrupted. */
+  get #isOutdated(): boolean {
+    const newest = this.#newest;
+    if (newest === null) return false;
+    return parseTimeStamp(newest.stamp) !== this.#newestMs || this.#watch.isAnyRevoked(newest.tokens);
+  }
+
+  get #extraStamp(): string | null {
+    return this.#newest?.isExtra ? this.#newest.stamp : null;
+  }
+
+  get #newestPath(): string {
+    return join(this.#options.directory, `.${this.#options.prefix}.json`);
   }
 
   get #intervalMs(): number {
@@ -167,7 +199,7 @@ export class DirectoryBackups implements Service {
   }
 
   /** Also removes what an interrupted backup has left behind. */
-  async #findNewest(): Promise<number | null> {
+  async #readDirectory(): Promise<void> {
     const { directory, clock } = this.#options;
     await NodeDirectory.open(directory);
     for (const stamp of await this.#stamps(PARTIAL)) {
@@ -177,13 +209,22 @@ export class DirectoryBackups implements Service {
     }
     const wallMs = clock.wallMs();
     // Ignore backups dated in the future, which were made with a wrong clock.
-    const made = (await this.#stamps(WHOLE)).map(parseTimeStamp).filter((madeMs) => madeMs <= wallMs);
-    return made.at(-1) ?? null;
+    const made = (await this.#stamps(WHOLE)).filter((stamp) => parseTimeStamp(stamp) <= wallMs);
+    const noted = await unlessMissing(readFile(this.#newestPath));
+    this.#newest = noted && NEWEST.tryDecode(noted);
+    this.#newestMs = made.map(parseTimeStamp).at(-1) ?? null;
+    this.#regularMs =
+      made
+        .filter((stamp) => stamp !== this.#extraStamp)
+        .map(parseTimeStamp)
+        .at(-1) ?? null;
   }
 
-  async #backUp(): Promise<number> {
+  async #backUp(): Promise<void> {
     const { database, directory, settings, clock, logger } = this.#options;
     const stamp = formatTimeStamp(clock.wallMs());
+    // Within the same second, the file takes the place of the regular one.
+    const isExtra = this.#dueInMs > 0 && parseTimeStamp(stamp) !== this.#regularMs;
     const path = this.#pathOf(stamp);
     const startMs = clock.nowMs();
     const { size, tokens } = await this.#watch.during(async () => {
@@ -193,19 +234,23 @@ export class DirectoryBackups implements Service {
         level: "linearizable",
         timeoutMs: CATCH_UP_MS,
       });
-      await rename(`${path}.part`, path);
-      await syncDirectory(directory);
-      return { size: (await stat(path)).size };
+      return { size: (await stat(`${path}.part`)).size };
     });
-    this.#tokens = tokens;
+    const isNoted = tokens.length > 0 || isExtra;
+    if (isNoted) await replaceFileAt(this.#newestPath, `${NEWEST.encode({ stamp, tokens, isExtra })}`);
+    await rename(`${path}.part`, path);
+    if (!isNoted) await rm(this.#newestPath, { force: true });
+    await syncDirectory(directory);
     const tookMs = Math.round(clock.nowMs() - startMs);
     logger.log("info", "Backup completed.", { path, bytes: size, tookMs });
+    const formerExtra = this.#extraStamp;
+    if (formerExtra !== null && formerExtra !== stamp) await rm(this.#pathOf(formerExtra), { force: true });
+    if (isExtra) return;
     const all = await this.#stamps(WHOLE);
     // Remove future-dated backups first. Otherwise they would stay forever and displace valid ones.
     const others = [...all.filter((each) => each > stamp), ...all.filter((each) => each < stamp)];
     for (const old of others.slice(0, Math.max(0, others.length + 1 - settings.backupKeep)))
       await rm(this.#pathOf(old));
-    return parseTimeStamp(stamp);
   }
 
   #pathOf(stamp: string): string {

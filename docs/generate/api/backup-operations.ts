@@ -11,6 +11,7 @@ import {
   nullable,
   object,
   oneOf,
+  optional,
   shape,
   text,
   texts,
@@ -25,6 +26,7 @@ const BACKUP = named(
     takenMs: integer("The moment that it shows, by the site's clock."),
     isSuspect: boolean("True if it arrived after a box of the site was stolen."),
     cluster: text("The id of the cluster that made it."),
+    isReplaced: optional(boolean("True if it holds the data that a restore has replaced.")),
     parts: list(
       "What it holds.",
       object<BackupPart>("", {

@@ -351,12 +351,16 @@ export const SQL_OPERATIONS: readonly Operation[] = [
     description:
       "Downloads a backup with every write up to the last `POST /boot?keep`. It takes the parameters of `GET /db/backup`. The status is 404 if this node keeps no such data.",
     response: { "application/vnd.sqlite3": bytes("A SQLite file.") },
+    responseHeaders: { "trivet-revision": integer("Identifies the data.") },
   },
   {
     route: "DELETE /db/replaced",
     role: "local",
     id: "discardReplaced",
     description: "Has every replica delete the data that `POST /boot?keep` has kept.",
+    parameters: {
+      revision: integer("The `trivet-revision` of the data that you have saved. It is required."),
+    },
     response: json(shape("An empty object.", {})),
   },
   {

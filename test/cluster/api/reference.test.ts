@@ -192,7 +192,7 @@ t.test("SQL, objects and the stream", async () => {
   for (const path of ["/db/add", "/db/load", "/boot"]) await call(`POST ${path}`, { body });
   await call("POST /boot?keep", { body });
   await call("GET /db/replaced");
-  await call("DELETE /db/replaced");
+  await call("DELETE /db/replaced?revision=1");
 });
 
 t.test("a site uses the fleet's topics as mqtt.md says, and its report has the fields there", async (t) => {

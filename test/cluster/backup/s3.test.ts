@@ -1,5 +1,5 @@
 import { spawn } from "node:child_process";
-import { mkdir, readdir, readFile, writeFile } from "node:fs/promises";
+import { copyFile, mkdir, readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { type Test, t } from "tap";
@@ -7,6 +7,7 @@ import { hashAccessToken } from "../../../agent/core/security/access-tokens.ts";
 import { BACKUP_OPERATIONS } from "../../../docs/generate/api/backup-operations.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
+import { newDirectory } from "../../harness/bundle.ts";
 import { connectDevice } from "../../harness/clients/mqtt-site.ts";
 import { run } from "../../harness/fleet/company.ts";
 import { Office, WAIT_MS } from "../../harness/fleet/desk.ts";
@@ -115,9 +116,28 @@ t.test("backups on S3", async (t) => {
       readFrom(join(desk, `${id}.db`));
     };
 
-    for (const box of [leader, follower, leader, follower, leader])
-      await readBackup(JSON.parse(await operate(box, "restore", time, "--json")).previous.id);
+    for (const box of [leader, follower, leader, follower, leader]) {
+      const { previous } = JSON.parse(await operate(box, "restore", time, "--json"));
+      t.equal(previous.isReplaced, true, "pruning will know this backup");
+      await readBackup(previous.id);
+    }
     readFrom(JSON.parse(await operate(follower, "restore", file, "--json")).replaced);
+
+    for (let round = 0; round < 3; round++) {
+      const desks = [leader, follower].map((box) => ({ box, directory: newDirectory("restore") }));
+      const results = await Promise.allSettled(
+        desks.map(async ({ box, directory }) => {
+          await copyFile(file, join(directory, "empty.db"));
+          await operate(box, "restore", join(directory, "empty.db"));
+        }),
+      );
+      t.ok(
+        results.some(({ status }) => status === "fulfilled"),
+        "of two restores at once, at least one is done",
+      );
+      for (const { directory } of desks)
+        for (const name of await readdir(directory)) readFrom(join(directory, name));
+    }
 
     const boot = {
       method: "POST",
@@ -146,7 +166,9 @@ t.test("backups on S3", async (t) => {
 
     closing.abort();
     await selling;
-    for (const [id] of await leader.rows("SELECT id FROM sale")) saved.add(id);
+    // The leadership may have moved, so the box's own replica may be behind.
+    const { results } = await leader.query("SELECT id FROM sale", "linearizable");
+    for (const [id] of results?.[0]?.values ?? []) saved.add(id);
     t.ok(sold.size > 7, `${sold.size} sales`);
     t.strictSame([...sold.difference(saved)], []);
   });

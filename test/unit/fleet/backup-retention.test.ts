@@ -84,3 +84,15 @@ t.test("neither a silent site nor a clock that jumps ahead loses backups", async
   t.equal(selectKept(week, NOW_MS + 900 * DAY).size, 7);
   t.equal(selectKept([...week, backup(-900 * DAY)], NOW_MS).size, 8);
 });
+
+t.test("selectKept() keeps each backup that undoes a restore for a year", async (t) => {
+  const undoing = [200 * DAY - HOUR, 200 * DAY - HOUR - MINUTE].map((ageMs) =>
+    backup(ageMs, { isReplaced: true }),
+  );
+  const tooOld = backup(400 * DAY - HOUR, { isReplaced: true });
+  const kept = selectKept([...series(DAY, 800 * DAY), ...undoing, tooOld], NOW_MS);
+  t.strictSame(
+    [...kept].filter(({ isReplaced }) => isReplaced).toSorted((a, b) => a.arrivedMs - b.arrivedMs),
+    undoing,
+  );
+});

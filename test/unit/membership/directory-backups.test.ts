@@ -192,3 +192,39 @@ t.test("DirectoryBackups makes a backup as soon as a token is revoked", async (t
   await asleep(clock);
   t.strictSame(requests, ["with-tokens", "with-tokens"]);
 });
+
+t.test(
+  "DirectoryBackups follows revocations across restarts, and gives up no older backup for them",
+  async (t) => {
+    const clock = new ManualClock();
+    const directory = t.testdir({ "n-19700101T000000Z.db": "" });
+    const database = { backUp: (path: string) => writeFile(path, "") };
+    const settings = { backupKeep: 2, backupIntervalS: HOUR_S };
+    const runWith = async (tokens: readonly string[], ...times: readonly string[]) => {
+      const { scope } = schedule(t, clock, {
+        database,
+        directory,
+        settings,
+        objects: tokenObjects(tokens).objects,
+      });
+      const wanted = times.map((time) => `n-19700101T${time}Z.db`);
+      const files = async () => (await readdir(directory)).filter((name) => name.startsWith("n-"));
+      await until(`the backups are ${times}`, DEADLINE_MS, async () => {
+        clock.advance(0);
+        return (
+          ((await files()).join() === wanted.join() && clock.timers > 0 && clock.nextTimerMs !== 0) || null
+        );
+      });
+      await scope.close();
+      t.strictSame(await files(), wanted);
+    };
+    clock.jump(HOUR_MS);
+    await runWith(["a", "b", "c"], "000000", "010000");
+    clock.jump(60_000);
+    await runWith(["a", "b"], "000000", "010000", "010100");
+    clock.jump(60_000);
+    await runWith(["a"], "000000", "010000", "010200");
+    clock.jump(HOUR_MS - 120_000);
+    await runWith(["a"], "010000", "020000");
+  },
+);

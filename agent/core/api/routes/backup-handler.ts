@@ -90,12 +90,18 @@ export class BackupHandler {
   /** `GET /db/replaced` is like `download`, but for the data as it was just before `POST /boot?keep`. `DELETE` discards that data. */
   async serveReplaced(request: ApiRequest): Promise<ApiResponse> {
     const { replaced } = this.#api.database;
+    if (request.incoming.method === "DELETE") {
+      const revision = request.parameters.integer("revision", 1);
+      if (revision === undefined)
+        throw new TrivetError("bad-parameter", "The parameter revision is missing.");
+      await replaced.release(revision);
+      return json({});
+    }
     const found = await replaced.find();
     if (found === null)
       throw new TrivetError("not-found", "This node keeps no data that a restore has replaced.");
-    if (request.incoming.method !== "DELETE") return this.download(request, found.paths);
-    await replaced.release(found.revision);
-    return json({});
+    const response = await this.download(request, found.paths);
+    return { ...response, headers: { ...response.headers, "trivet-revision": `${found.revision}` } };
   }
 
   async #createFile(request: BackupRequest): Promise<Download> {

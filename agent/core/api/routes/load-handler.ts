@@ -66,13 +66,16 @@ export class LoadHandler {
       const runsHooks =
         kind === "addition" ? undefined : parameters.choice("hooks", ["true", "false"], "true") === "true";
       const isKept = kind === "database" && parameters.flag("keep");
-      const keptAfter = isKept ? await database.replaced.keep("file") : Infinity;
+      await using kept = isKept ? await database.replaced.keep("file") : null;
+      const keptAfter = kept?.revision ?? Infinity;
       const objects = { keptAfter, mayAddTokens: isAdmitted(() => request.admit("admin")) };
       const loaded = await database
         .load(path, { isAdded: kind === "addition", only, admitKeys, keptKeys, objects, runsHooks })
         .catch(async (error: unknown) => {
           const isRefused = isTrivetError(error) && errorTraits(error.code).outcome !== "unknown";
-          if (isKept && isRefused) await database.replaced.release(keptAfter);
+          // A load of all parts may have failed after its first.
+          if (kept && isRefused && (await database.replaced.find()) === null)
+            await database.replaced.release(keptAfter);
           throw error;
         });
       const rowsAffected = loaded.rows ?? 0;

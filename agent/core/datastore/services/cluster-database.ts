@@ -41,6 +41,6 @@ export function clusterDatabase(parts: DatabaseParts): DatabaseService {
     load: async (path, request) => (await import("./load-database.ts")).loadDatabase(parts, path, request),
     restoreObjects: async (request) =>
       (await import("./restore-objects.ts")).restoreObjects({ objects, stream, clock, ownKinds }, request),
-    replaced: new ClusterReplacedData(objects, directory),
+    replaced: new ClusterReplacedData(objects, directory, clock),
   };
 }

@@ -8,6 +8,13 @@ import type { ObjectKey } from "./objects.ts";
  */
 export const REPLACED_KEY: ObjectKey = { kind: "backup", namespace: "", name: "replaced" };
 
+/**
+ * Keeps two restores from sharing one `REPLACED_KEY`. A restore renews this object during its load. Afterwards its body is `LOADED`, until the
+ * replaced data has been saved.
+ */
+export const LOADING_KEY: ObjectKey = { kind: "backup", namespace: "", name: "loading" };
+export const LOADED = "loaded";
+
 /** The directory beside the databases. It has a subdirectory for the object's revision. */
 export const REPLACED = "replaced";
 

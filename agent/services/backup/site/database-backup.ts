@@ -51,7 +51,9 @@ export async function backUpDatabase(
     // The keys for Secrets are saved last, so that they include every key that the objects need.
     const manifest = { hasEtcd, hasObjects: true, kubernetes: (await kubernetes()?.save()) ?? null };
     await writeFile(pathOf(FILES.manifest), MANIFEST.encode(manifest));
-    const args = backupArguments({ cluster, takenMs, parts: [{ name: DATABASE, bytes, claim: null }] });
+    const parts = [{ name: DATABASE, bytes, claim: null }];
+    const isReplaced = (replaced.sql ?? replaced.etcd) !== undefined;
+    const args = backupArguments({ cluster, takenMs, parts, ...(isReplaced && { isReplaced }) });
     await runRestic(access, args, { directory: resticPath, cwd, signal });
     return { takenMs };
   } finally {

@@ -1,5 +1,5 @@
 import { readFile, rm } from "node:fs/promises";
-import type { DatabaseService, Loaded, LoadRequest } from "../../../core/datastore/sql-service.ts";
+import type { DatabaseService, Kept, Loaded, LoadRequest } from "../../../core/datastore/sql-service.ts";
 import { cleanUpLoad, prepareLoad } from "../../../core/store/worker/prepare-load.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
@@ -44,7 +44,7 @@ export class Restore {
   readonly #options: RestoreOptions;
   readonly #request: RestoreRequest;
   readonly #scratchPaths: string[] = [];
-  /** The result of `ReplacedData.keep`, or null if the replaced data is not kept. */
+  /** See `Kept.revision`. It is null if the replaced data is not kept. */
   #kept: number | null = null;
   #failure: unknown = null;
 
@@ -113,7 +113,8 @@ export class Restore {
       const tokensPath = objects === null ? null : await findTokenSource(backup, all, unpack);
       if (etcd !== null && manifest.kubernetes !== null) await this.#prepare(manifest.kubernetes, signal);
       const isKept = keepsPresent && (sql ?? etcd) !== null;
-      const keptAfter = isKept ? await this.#keepPresent(signal) : Infinity;
+      await using kept = isKept ? await this.#keepPresent(signal) : null;
+      const keptAfter = kept?.revision ?? Infinity;
       report("loading the database");
       signal.throwIfAborted();
       const rows = sql === null ? null : (await load(sql, "sql")).rows;
@@ -148,9 +149,9 @@ export class Restore {
 
   /**
    * The backup that undoes the restore is made after the load, from the files that the load has replaced. This one shows beforehand that
-   * backups work, and sends most of the data. Resolves with the revision from which the replicas keep what is replaced.
+   * backups work, and sends most of the data.
    */
-  async #keepPresent(signal: AbortSignal): Promise<number> {
+  async #keepPresent(signal: AbortSignal): Promise<Kept> {
     const { database, backUpDatabase, saveReplaced, report } = this.#options;
     report("backing up the present data");
     try {
@@ -160,8 +161,9 @@ export class Restore {
       const message = `${messageOf(cause)}\nNothing was changed. To restore without a backup of the present data, add --no-backup.`;
       throw new TrivetError("backup-failed", message, { cause });
     }
-    this.#kept = await database.replaced.keep("repository");
-    return this.#kept;
+    const kept = await database.replaced.keep("repository");
+    this.#kept = kept.revision;
+    return kept;
   }
 
   /** Resolves with the backup that undoes the restore. Call this while holding the turn, so that no other can follow it. */
