@@ -204,7 +204,7 @@ await t.test("a site refuses a change after which no backup would restore", asyn
   t.ok(await site.send(["batch", "CREATE TABLE p (a DEFAULT 'pragma_x')"]));
   for (const way of INTERFACES)
     for (const text of [
-      "ALTER TABLE p RENAME TO total_changes",
+      "ALTER TABLE p RENAME TO 'pragma_x'",
       "ALTER TABLE p ADD COLUMN b CHECK (b IN (1, 2))",
       "CREATE VIRTUAL TABLE _trivet USING fts5 (a)",
     ])

@@ -93,6 +93,10 @@ const REFUSED: Readonly<Record<string, readonly string[]>> = {
   "refused-function": [
     "SELECT total_changes()",
     "SELECT TOTAL_CHANGES ( )",
+    "SELECT 1 IS DISTINCT FROM total_changes()",
+    'CREATE VIEW v AS SELECT 1 FROM a JOIN "index" b ON total_changes()',
+    "CREATE TABLE total_changes (a DEFAULT (total_changes()))",
+    "CREATE INDEX i ON total_changes (a) WHERE total_changes()",
     "SELECT fts5_locale('en', 'x')",
     "SELECT load_extension('x')",
     "INSERT INTO t VALUES (sqlite_version())",

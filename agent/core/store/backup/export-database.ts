@@ -68,12 +68,22 @@ export function copyUserData(source: SqliteConnection, path: string): void {
   withUnjournaled(source.wasm, path, (copy) => {
     // Overwrite dropped tables with zeros, because Trivet's tables hold responses to clients, and `sqlite_stat4` may sample deleted rows.
     copy.run("PRAGMA secure_delete = ON");
+    renameReservedIndex(copy);
     const reserved = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '_trivet_*'";
     for (const [name = ""] of copy.readRows(reserved)) copy.run(`DROP TABLE ${quoteName(name)}`);
     copy.run("DROP TABLE IF EXISTS sqlite_stat4");
     if (origin !== null) writeOrigin(copy, origin);
     copy.run("PRAGMA incremental_vacuum");
   });
+}
+
+/** Release 0.1.0 accepted a full-text index named `_trivet`. Its shadow tables have reserved names, and would be dropped with Trivet's own. */
+export function renameReservedIndex(database: SqliteConnection): void {
+  const found = "SELECT 1 FROM pragma_table_list WHERE type = 'virtual' AND lower(name) = '_trivet'";
+  if (database.readValue(found) === undefined) return;
+  // Otherwise any broken view would fail the change.
+  database.run("PRAGMA legacy_alter_table = ON");
+  database.run("ALTER TABLE _trivet RENAME TO trivet_index");
 }
 
 /** Merges the segments of all full-text indexes, which purges the words of deleted rows. Returns false if there is no such index. */

@@ -19,7 +19,7 @@ import type { BackupPart } from "../store.ts";
 import { ORIGIN_TABLE } from "../stream/timelines.ts";
 import { createTables, listStoredTables } from "./add-database.ts";
 import { requireDatabase } from "./database-loader.ts";
-import { copyUserData } from "./export-database.ts";
+import { copyUserData, renameReservedIndex } from "./export-database.ts";
 import { IS_OBJECTS_TABLE, unpackObjects } from "./saved-objects.ts";
 
 /** A job that checks whether a database can be loaded, and prepares it for sending. */
@@ -62,16 +62,18 @@ export function validateUpload(
       withUnjournaled(wasm, ":memory:", (empty) => createTables(empty, source));
       const isOwn = hasOwnLayout(source);
       // Reopen the file for writing, because VACUUM ignores these PRAGMAs on a read-only connection.
-      withUnjournaled(wasm, path, (writable) => {
+      const schema = withUnjournaled(wasm, path, (writable) => {
+        renameReservedIndex(writable);
         for (const pragma of [`page_size = ${PAGE_BYTES}`, "auto_vacuum = INCREMENTAL"])
           writable.run(`PRAGMA ${pragma}`);
         copyUserData(writable, tempPath);
+        return readSchemaToCheck(writable);
       });
       withUnjournaled(wasm, tempPath, (copy) => {
         requireSafe(copy, isOwn);
         if (!isOwn) requireWorking(copy);
       });
-      return { schema: source.readRows(SCHEMA).map(([sql = ""]) => sql), parts };
+      return { schema, parts };
     });
     // Rename only after closing the database, because Windows cannot replace an open file.
     if (found.parts.includes("sql")) renameSync(tempPath, path);
@@ -80,6 +82,20 @@ export function validateUpload(
     if (!(error instanceof SqliteError) || error.primaryCode !== SQLITE_NOMEM) return toErrorResult(error);
     return errorResult("too-expensive", "This node does not have enough memory to validate the file.");
   }
+}
+
+/**
+ * `checkStatement` refuses any word that may name a PRAGMA function, and ALTER TABLE could bring such words into the schema of release
+ * 0.1.0. They get a prefix here if they are harmless: SQLite has no such function, or the statement cannot read a table.
+ */
+function readSchemaToCheck(database: SqliteConnection): readonly string[] {
+  const functions = new Set(database.readRows("PRAGMA pragma_list").map(([name]) => `pragma_${name}`));
+  return database.readRows(SCHEMA).map(([sql = ""]) => {
+    const mayRead = !/^CREATE (?:TABLE|INDEX|UNIQUE INDEX) /.test(sql);
+    return sql.replace(/\bpragma_\w*/gi, (word) =>
+      mayRead && functions.has(word.toLowerCase()) ? word : `_${word}`,
+    );
+  });
 }
 
 /** The header offset of the 4-byte text encoding, which is 2 or 3 for UTF-16 (SQLite's file format, section 1.3.13). */

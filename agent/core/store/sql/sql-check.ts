@@ -217,7 +217,18 @@ function checkWord(tokens: SqlTokens, at: number, reads: boolean): Refusal | nul
   if (!tokens.isName(at) && tokens.kind(at) !== "string") return null;
   const name = tokens.text(at).toLowerCase();
   const isCall = tokens.isName(at) && tokens.isOperator(at + 1, "(");
-  return checkName(name, reads) ?? (isCall ? checkCall(name, reads) : null);
+  const refusal = isCall ? checkCall(name, reads) : null;
+  return checkName(name, reads) ?? (refusal !== null && !namesTable(tokens, at) ? refusal : null);
+}
+
+const BEFORE_TABLE = ["table", "exists", "into", "references", "join", "."];
+
+/** True if only a table can stand at `at`. The parenthesis after it then opens its columns or arguments, and is no call. */
+function namesTable(tokens: SqlTokens, at: number): boolean {
+  const before = tokens.text(at - 1).toLowerCase();
+  if (before === "from") return tokens.text(at - 2).toLowerCase() !== "distinct";
+  if (before === "on") return tokens.keyword(0) === "CREATE" && /^(?:index|unique)$/i.test(tokens.text(1));
+  return BEFORE_TABLE.includes(before);
 }
 
 function checkName(name: string, reads: boolean): Refusal | null {
