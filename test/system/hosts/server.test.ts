@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { parameter } from "../../harness/parameter.ts";
 import { pathOf, RELEASED_DEB } from "../../harness/programs.ts";
 import { eventually } from "../kubernetes/shop.ts";
 import { buildBoxPackages } from "../release.ts";
@@ -84,6 +85,34 @@ t.test("server/install.sh makes a Debian machine the fleet's server", async (t) 
     const pruned = await eventually("no backup is running", () => atDesk("trivet backup prune"));
     t.match(pruned, /^0421: removed 0 backups, kept \d+$/);
   });
+
+  await t.test(
+    "daily backups never reach the quota, with nothing but what install.sh has set up",
+    async (t) => {
+      // Unpruned, this is full within 100 days: each day adds over 1 MB, and a backup needs 16 MiB of room.
+      const original = await atDesk("cat server/backups.json");
+      const setQuotas = (json: string) => atDesk(`echo '${json}' > server/backups.json`);
+      await setQuotas(JSON.stringify({ ...JSON.parse(original), quotaGb: 0.117 }));
+      await sh(box, "trivet sql 'CREATE TABLE day (id INTEGER PRIMARY KEY, sales)'");
+      const find =
+        "find /var/lib/trivet-backups/0421/ -type f '(' -path '*/snapshots/*' -o -name '*.pruned' ')'";
+      for (let day = 0; day < parameter("DAYS", 4); day++) {
+        await sh(
+          box,
+          "trivet sql 'REPLACE INTO day VALUES (1, randomblob(1000000))' && trivet backup create",
+        );
+        // A night passes: all that has arrived is a day older, and the timer starts its service.
+        await sh(office, `${find} -exec touch -r {} -d '-1 day' {} ';'`);
+        await sh(office, "systemctl start $(systemctl show -P Unit trivet-prune-shop.timer)");
+      }
+      t.match(
+        await sh(office, "journalctl -u trivet-prune-shop"),
+        /0421: not due.*0421: removed \d+ backup/s,
+      );
+      t.match(await atDesk("trivet backup check 0421"), /no damage/);
+      await setQuotas(original);
+    },
+  );
 
   await t.test("the collector's service has a user of its own, with only its own key", async (t) => {
     const asRoot = (command: string) => sh(office, `cd /home/ana/shop; ${command}`);
