@@ -64,7 +64,7 @@ export class AgentProcess {
   readonly url: string;
   readonly deadlineMs: number;
   readonly #place: AgentPlace;
-  readonly #program: readonly string[];
+  #program: readonly string[];
   readonly #node: readonly string[];
   readonly #args: readonly string[];
   readonly #logPath: string;
@@ -129,6 +129,13 @@ export class AgentProcess {
       this.#lineCount += 1;
       if (this.#lines.length > LINES_MAX) this.#lines.shift();
     });
+  }
+
+  /** Restarts an agent of the last release with the bundle of this tree. */
+  async upgrade(): Promise<void> {
+    await this.kill();
+    this.#program = [BUNDLE, "agent"];
+    this.start();
   }
 
   /** Resolves with the exit code; null if a signal ended it. */

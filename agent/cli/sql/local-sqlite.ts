@@ -1,5 +1,6 @@
 import { join } from "node:path";
 import { isDumpStatement } from "../../core/datastore/services/write-plan.ts";
+import { OWN_LAYOUT, VERBATIM } from "../../core/store/backup/defects.ts";
 import { SqliteError, toErrorResult } from "../../core/store/data/statement-error.ts";
 import type { PreparedStatement } from "../../core/store/engine/prepared-statement.ts";
 import { SqliteConnection } from "../../core/store/engine/sqlite-connection.ts";
@@ -33,12 +34,15 @@ const OWN_TABLES =
  * then added to the cluster's data atomically. The transaction therefore cannot see the cluster's existing tables.
  */
 export class ScriptDatabase {
+  /** The PRAGMAs that set a number in the file's header. The upload does not carry those, so the caller must run them after it. */
+  readonly headerPragmas: string[] = [];
   readonly #temporary: TemporaryDirectory;
   readonly #connection: SqliteConnection;
   readonly #progress = new Progress("read");
   /** The names in the cluster's schema, in lower case. */
   readonly #clusterNames: ReadonlySet<string>;
   #areKeysOff = false;
+  #isVerbatim = false;
   #isOpen = true;
 
   private constructor(
@@ -77,13 +81,24 @@ export class ScriptDatabase {
   run(sql: string): void {
     this.#progress.add(Buffer.byteLength(sql));
     if (parseControl(sql)?.kind === "rollback") throw rolledBack();
+    if (sql === VERBATIM) {
+      this.#isVerbatim = true;
+      this.#execute(OWN_LAYOUT);
+      return;
+    }
     const check = checkStatement(sql);
+    // The agent checks the schema, and can tell a column with such a name from a function.
+    if (this.#isVerbatim && !check.ok && check.code === "pragma-function") {
+      this.#execute(sql);
+      return;
+    }
     if (!check.ok && check.frame === undefined)
       throw new TrivetError(check.code, `${check.message} ${UNTOUCHED}`);
     if (!check.ok || check.result !== null) return;
     if (this.#needsCluster(sql)) throw needsCluster(sql);
     const found = parseScopedPragma(sql);
     if (found?.name === "foreign_keys") this.#areKeysOff ||= !found.isOn;
+    else if (setsHeader(sql)) this.headerPragmas.push(sql);
     else if (this.#areKeysOff || isDumpStatement(check)) this.#execute(check.sql);
     else throw needsKeys(sql);
   }
@@ -108,7 +123,7 @@ export class ScriptDatabase {
     if (/^insert\b/i.test(sql)) return false;
     const { verb, tokens } = readSqlShape(sql);
     if (verb === "DROP") return this.#clusterNames.has(asciiLowerCase(tokens.text(tokens.length - 1)));
-    return verb === "SELECT" || (verb === "PRAGMA" && classifyPragma(tokens) === "writes");
+    return verb === "SELECT";
   }
 
   #close(): void {
@@ -132,6 +147,12 @@ export class ScriptDatabase {
       throw new TrivetError(code, `${message}. ${UNTOUCHED}${hint}`, { cause: error });
     }
   }
+}
+
+function setsHeader(sql: string): boolean {
+  if (!/\bpragma\b/i.test(sql)) return false;
+  const { verb, tokens } = readSqlShape(sql);
+  return verb === "PRAGMA" && classifyPragma(tokens) === "writes";
 }
 
 /** The error for a statement that updates or deletes rows. That statement might rely on foreign keys, which are off in the local file. */

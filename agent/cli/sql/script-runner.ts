@@ -1,4 +1,5 @@
 import { CommitGroup, setsForeignKeys } from "../../core/datastore/connection/commit-group.ts";
+import { VERBATIM } from "../../core/store/backup/defects.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../core/store/data/limits.ts";
 import { parseScopedPragma } from "../../core/store/sql/pragma-check.ts";
 import { checkStatement } from "../../core/store/sql/sql-check.ts";
@@ -94,7 +95,7 @@ export class ScriptRunner {
     part.lastLine = line;
     part.bytes += Buffer.byteLength(sql);
     part.hasBegun ||= this.#isInTransaction;
-    if (part.bytes > REQUEST_BYTES_MAX && isAtomic(part)) await this.#runLocally(part);
+    if ((part.bytes > REQUEST_BYTES_MAX || sql === VERBATIM) && isAtomic(part)) await this.#runLocally(part);
   }
 
   /** Notes where a transaction begins and ends. In a migration, the agent sees only savepoints, and cannot tell that one is misplaced. */
@@ -164,10 +165,7 @@ export class ScriptRunner {
     const { error, results } = outcome;
     if (error === null) {
       printResults(this.#shell, shown(statements, outcome));
-      // With foreign keys off, other transactions of the part may have preceded the one that was rolled back.
-      const isUndone =
-        !this.#areKeysOff && parseControl(part.statements.at(-1)?.sql ?? "")?.kind === "rollback";
-      this.#hasWritten ||= statements.some(writes) && !isUndone;
+      this.#hasWritten ||= leavesWrites(part.statements);
       return;
     }
     if (isInDoubt(error)) throw inDoubt(part.firstLine, part.lastLine, error);
@@ -206,6 +204,14 @@ export class ScriptRunner {
     printResults(this.#shell, [{ rows_affected: rows }]);
     this.#hasWritten = true;
     await database.remove();
+    if (database.headerPragmas.length === 0) return;
+    // A commit with foreign keys off would check all rows, and those of a verbatim dump may fail.
+    const { error } = await this.#shell.connection.run([
+      "PRAGMA foreign_keys = ON",
+      ...database.headerPragmas,
+      `PRAGMA foreign_keys = ${this.#areKeysOff ? "OFF" : "ON"}`,
+    ]);
+    if (error !== null) throw error;
   }
 
   #skipStatistics(): void {
@@ -222,6 +228,17 @@ function isAtomic({ group, hasBegun }: Part): boolean {
 
 function writes({ sql }: ScriptStatement): boolean {
   return isWrite(checkStatement(sql));
+}
+
+/** True if a write is left after the ROLLBACKs. With foreign keys off, a part may have several transactions. */
+function leavesWrites(statements: readonly ScriptStatement[]): boolean {
+  let hasWrite = false;
+  for (const statement of statements) {
+    const kind = parseControl(statement.sql)?.kind;
+    if (hasWrite && (kind === "begin" || kind === "commit")) return true;
+    hasWrite = kind !== "rollback" && (hasWrite || writes(statement));
+  }
+  return hasWrite;
 }
 
 /** True if a statement only affects others, and so has no result worth printing. */

@@ -57,6 +57,7 @@ const UNSTAMPED: Variants<UnstampedCommand> = {
     adds: optional(oneOf([true])),
     keysChunk: optional(nullable(bytes)),
     keptKeys: optional(list(struct({ key: bytes, rangeEnd: bytes }))),
+    isVerbatim: optional(bool),
   },
   batch: { session, of: oneOf(["sql", "kv", "stream"]), writes: list(write) },
   objects: { session, writes: list(objectWrite) },

@@ -4,6 +4,7 @@ import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { type Test, t } from "tap";
 import { hashAccessToken } from "../../../agent/core/security/access-tokens.ts";
+import { formatBackupTime } from "../../../agent/services/backup/backup.ts";
 import { BACKUP_OPERATIONS } from "../../../docs/generate/api/backup-operations.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
@@ -14,7 +15,8 @@ import { Office, WAIT_MS } from "../../harness/fleet/desk.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
 import { assertDescribed } from "../../harness/openapi.ts";
-import { needPrograms, pathOf } from "../../harness/programs.ts";
+import { needPrograms, pathOf, RELEASED_BUNDLE } from "../../harness/programs.ts";
+import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
@@ -237,6 +239,96 @@ t.test("backups on S3", async (t) => {
       t.strictSame(await tokensOf(third), ["kept"], "nor after a second rebuild");
     },
   );
+
+  await t.test("a site of two releases restores what the older one has backed up", async (t) => {
+    const cluster = await TestCluster.start(3, [...flags, "--backup-to", `${urlWith("se/cret")}-mixed`], {
+      bundle: RELEASED_BUNDLE,
+    });
+    t.teardown(() => cluster.end());
+    const old = await cluster.untilLed();
+    // 0.1.0 lets a change result in a schema that it refuses as a statement.
+    for (const sql of [
+      "CREATE TABLE sale (what)",
+      "CREATE TABLE p (id INTEGER PRIMARY KEY, a)",
+      "CREATE INDEX i ON p (a)",
+      "CREATE TABLE c (p REFERENCES p (id), b DEFAULT 'pragma_page_count')",
+      "CREATE TRIGGER t AFTER INSERT ON c BEGIN INSERT INTO p (a) VALUES (new.b); END",
+      "CREATE VIEW v AS SELECT a FROM p",
+      "ALTER TABLE p RENAME TO total_changes",
+      "ALTER TABLE total_changes RENAME COLUMN a TO 'pragma_x'",
+      "ALTER TABLE c ADD COLUMN d CHECK (d IN (1, 2))",
+      "INSERT INTO c (d) VALUES (1)",
+    ])
+      t.equal((await old.execute([sql])).results?.[0]?.error, undefined, sql);
+    const backUp = async (box: AgentProcess) =>
+      /^\S+Z/m.exec(await operate(box, "backup", "create"))?.[0] ?? "";
+    const oldTime = await backUp(old);
+    const oldFile = join(desk, "old.db");
+    await operate(old, "backup", "create", oldFile);
+
+    const [upgraded = old] = cluster.agents.filter((agent) => agent !== old);
+    await upgraded.upgrade();
+    await cluster.untilLed();
+    const expectOnAll = async (sql: string, rows: unknown) => {
+      await cluster.untilEqual();
+      for (const box of cluster.agents)
+        t.strictSame((await box.query(sql, "none")).results?.[0]?.values ?? [], rows, `${box.name}: ${sql}`);
+    };
+    await old.execute(["INSERT INTO sale VALUES ('tea')"]);
+    const { previous } = JSON.parse(await operate(upgraded, "restore", oldTime, "--json"));
+    await expectOnAll("SELECT * FROM sale", []);
+    await expectOnAll("SELECT * FROM v", [["pragma_page_count"]]);
+    await operate(upgraded, "restore", formatBackupTime(previous.arrivedMs), "--no-backup");
+    await expectOnAll("SELECT * FROM sale", [["tea"]]);
+    const dump = await operate(upgraded, "backup", "create", "--sql", "-");
+    await operate(upgraded, "restore", oldFile, "--all");
+    await expectOnAll("SELECT (SELECT count(*) FROM sale), * FROM v", [[0, "pragma_page_count"]]);
+
+    const empty = await open();
+    t.match(await runTrivet(["sql", "--api", empty.url], { input: dump }), { code: 0 });
+    t.strictSame(await empty.rows("SELECT * FROM v, sale"), [["pragma_page_count", "tea"]]);
+
+    // Until all boxes are upgraded, none of them adds a row without its parent.
+    const orphan = dump.replace(
+      /(?<=verbatim=ON;\n).*/s,
+      "CREATE TABLE o (a REFERENCES gone); INSERT INTO o VALUES (1); COMMIT;",
+    );
+    t.match(await runTrivet(["sql", "--api", upgraded.url], { input: orphan }), {
+      code: 1,
+      stderr: /upgrade-delay/,
+    });
+    await expectOnAll("SELECT name FROM sqlite_schema WHERE name = 'o'", []);
+
+    // The older release restores what the newer one has backed up. It does not accept that schema.
+    await old.execute([
+      "DROP VIEW v",
+      "DROP TABLE c",
+      "DROP TABLE total_changes",
+      "INSERT INTO sale VALUES ('jam')",
+    ]);
+    await fetch(`${old.url}/objects/till/north/3`, { method: "PUT", body: "open" });
+    const undone = JSON.parse(await operate(upgraded, "restore", oldTime, "--json")).previous;
+    await operate(old, "restore", formatBackupTime(undone.arrivedMs), "--all");
+    await expectOnAll("SELECT * FROM sale", [["jam"]]);
+    t.notMatch(cluster.agents.flatMap(({ lines }) => lines).join("\n"), /differ|diverge/i);
+  });
+
+  await t.test("a full-text index that 0.1.0 has let take a reserved name is restored", async (t) => {
+    const own = [...flags, "--backup-to", `${urlWith("se/cret")}-reserved`];
+    const cluster = await TestCluster.start(1, own, { bundle: RELEASED_BUNDLE });
+    t.teardown(() => cluster.end());
+    const box = await cluster.untilLed();
+    await box.execute(["CREATE VIRTUAL TABLE _trivet USING fts5 (a)", "INSERT INTO _trivet VALUES ('tea')"]);
+    const file = join(desk, "reserved.db");
+    await operate(box, "backup", "create", file);
+    for (const release of ["0.1.0", "this one"]) {
+      const [time = ""] = /^\S+Z/m.exec(await operate(box, "backup", "create")) ?? [];
+      if (release === "0.1.0") await box.upgrade().then(() => cluster.untilLed());
+      await operate(box, "restore", time, "--no-backup");
+      t.strictSame(await box.rows("SELECT * FROM trivet_index('tea')"), [["tea"]], release);
+    }
+    t.match(await operate(box, "restore", file), /^Restored/, "although 0.1.0 has left the index's rows out");
+  });
 
   await t.test("a site in a fleet needs no password, and uses its proxy", async (t) => {
     const [config, log] = [join(desk, "tinyproxy.conf"), join(desk, "tinyproxy.log")];

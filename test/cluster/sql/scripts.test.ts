@@ -1,8 +1,10 @@
 import { once } from "node:events";
+import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { t } from "tap";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { fc } from "../../harness/fast-check.ts";
+import { operate } from "../../harness/key-cluster.ts";
 import { parameter } from "../../harness/parameter.ts";
 import { RELEASED_BUNDLE } from "../../harness/programs.ts";
 import { runTrivet, startTrivet } from "../../harness/run-trivet.ts";
@@ -80,6 +82,102 @@ await t.test("while foreign keys are off, several transactions commit as one", a
   t.equal(await selectOne("SELECT count(*) FROM sale"), 7);
 });
 
+await t.test("an error says that writes remain only if a ROLLBACK has left some", async (t) => {
+  const undone = "BEGIN; INSERT INTO sale VALUES (31); ROLLBACK;";
+  const end = ["PRAGMA foreign_keys = ON;", "SELECT * FROM nowhere;"];
+  for (const [lines, sum] of [
+    [[undone], null],
+    [["PRAGMA foreign_keys = OFF;", undone], null],
+    [["PRAGMA foreign_keys = OFF;", undone, undone], null],
+    [["PRAGMA foreign_keys = OFF;", "BEGIN; INSERT INTO sale VALUES (30); COMMIT;", undone], 30],
+    [["PRAGMA foreign_keys = OFF;", undone, "INSERT INTO sale VALUES (32);"], 32],
+  ] as const) {
+    const { stderr } = await run([...lines, ...end]);
+    t.match(stderr, /no such table: nowhere/);
+    t.equal(await selectOne("SELECT sum(id) FROM sale WHERE id >= 30"), sum);
+    t.equal(stderr.includes("remain applied"), sum !== null, lines.join(" "));
+    await first.execute(["DELETE FROM sale WHERE id >= 30"]);
+  }
+});
+
+await t.test("whatever a site holds, its own dump loads back", async (t) => {
+  const alone = await TestCluster.start(1, ["--upgrade-delay", "0"]);
+  t.teardown(() => alone.end());
+  const [site] = alone.agents as [AgentProcess];
+  await until("the new format", DEADLINE_MS, async () => site.lines.join().match(/Upgraded the data format/));
+  const empty = join(alone.directory, "empty.db");
+  await operate(site, "backup", "create", empty);
+  const dump = () => runTrivet(["backup", "create", "--sql", "-", "--api", site.url]);
+  const fill = async (statements: readonly string[]) => {
+    await operate(site, "restore", empty, "--no-backup");
+    for (const sql of statements) t.equal((await site.execute([sql])).results?.at(-1)?.error, undefined, sql);
+  };
+  const parent = [
+    "CREATE TABLE q (a)",
+    "CREATE UNIQUE INDEX j ON q (a)",
+    "CREATE TABLE d (a REFERENCES q (a))",
+  ];
+  const uncheckable = [...parent, "INSERT INTO q VALUES (1)", "INSERT INTO d VALUES (1)", "DROP INDEX j"];
+  /** The statements, and then a query. */
+  const cases: Record<string, readonly string[]> = {
+    "a view that has lost its column": [
+      'CREATE TABLE "shelf"("sku", "left")',
+      'CREATE VIEW "short" AS SELECT "sku" FROM "shelf" WHERE "left" < 5',
+      'DROP TABLE "shelf"',
+      "CREATE TABLE shelf (sku, units)",
+      "SELECT sql FROM sqlite_schema ORDER BY name",
+    ],
+    "a key that cannot be checked": [...uncheckable, "SELECT * FROM d"],
+    "a row without its parent": [
+      ...uncheckable,
+      "DROP TABLE q",
+      "PRAGMA user_version = 3",
+      "SELECT * FROM d, pragma_user_version",
+    ],
+    "a row that fails its CHECK": [
+      "CREATE TABLE p (a CHECK (a > 0))",
+      "PRAGMA ignore_check_constraints = ON; INSERT INTO p VALUES (0)",
+      "SELECT * FROM p",
+    ],
+    "reserved names as text, and a comment at a statement's end": [
+      "CREATE TABLE p (a)",
+      "INSERT INTO p SELECT substr(column1, 2) FROM (VALUES (' _Trivet_x'), (' dbstat'), (' sqlite_stat1'))",
+      "CREATE VIEW v AS SELECT * FROM p -- all",
+      "CREATE INDEX i ON p (a) WHERE a > 1 -- some",
+      "SELECT * FROM v",
+    ],
+    "full-text indexes without a content of their own": [
+      "CREATE VIEW v AS SELECT 5 AS id, 'black tea' AS a",
+      "CREATE VIRTUAL TABLE e USING fts5 (a, content = v, content_rowid = id)",
+      "CREATE VIRTUAL TABLE f USING fts5 (a, content = '')",
+      "INSERT INTO e (e) VALUES ('rebuild')",
+      "INSERT INTO f (rowid, a) VALUES (7, 'green tea')",
+      "SELECT e.rowid, f.rowid FROM e('tea'), f('tea')",
+    ],
+    "a schema's version, and more than one request takes": [
+      "CREATE TABLE p AS SELECT zeroblob(400000) AS a FROM (VALUES (1), (2), (3), (4))",
+      "PRAGMA user_version = 7",
+      "SELECT count(*), user_version FROM p, pragma_user_version",
+    ],
+  };
+  for (const [name, statements] of Object.entries(cases)) {
+    await fill(statements.slice(0, -1));
+    const read = () => site.rows(statements.at(-1) ?? "");
+    const before = await read();
+    t.not(before.length, 0);
+    const { stdout } = await dump();
+    await fill([]);
+    const { code, stderr } = await run([stdout], site);
+    t.strictSame([code, stderr, code === 0 && (await read())], [0, "", before], name);
+  }
+  await fill([
+    "CREATE TABLE p (a)",
+    "INSERT INTO p VALUES ('{')",
+    "ALTER TABLE p ADD COLUMN b AS (a ->> 'x')",
+  ]);
+  t.match(await dump(), { code: 1, stderr: /No SQL can recreate the rows of p.*without --sql/ });
+});
+
 await t.test("a dump loads as Python writes it, and with more statements than a request takes", async (t) => {
   const { code, stderr } = await run([
     "BEGIN TRANSACTION;",
@@ -128,7 +226,7 @@ await t.test("a script that is wrong as a whole changes nothing", async (t) => {
     [["BEGIN;", "DELETE FROM book;", "PRAGMA writable_schema=ON;"], /FTS5.*\n.*`trivet restore old.db`/],
     [["BEGIN;", "CREATE TABLE big (a);", large, large, "ROLLBACK;"], /not applied.*corrupt/],
     [["PRAGMA foreign_keys=OFF;", "DELETE FROM book;", "COMMIT;"], /line 3: cannot commit/],
-    ...["DROP TABLE IF EXISTS Book;", "PRAGMA user_version = 7;", "SELECT 1;"].map(
+    ...["DROP TABLE IF EXISTS Book;", "SELECT 1;"].map(
       (sql) =>
         [
           ["BEGIN;", sql, "CREATE TABLE big (a);", large, large, "COMMIT;"],

@@ -73,7 +73,8 @@ async function planRestore(
   await node.applyNext(sessionEntry);
   const id = node.store.applied.index;
   const steps: Step[] = [];
-  for await (const chunks of readParts(path, await prepareLoad(path, systemClock, { leaveBytes: 0, only }))) {
+  const { parts } = await prepareLoad(path, systemClock, { leaveBytes: 0, only });
+  for await (const chunks of readParts(path, parts)) {
     const session = { id, sequence: steps.length + 1 };
     steps.push((index) =>
       commandEntry(index, { kind: "load", timeMs: timeOf(index), session, keptKeys, ...chunks }),

@@ -26,6 +26,9 @@ import { clusterKv, createServices, openSession } from "./services.ts";
 /** The timeout for each chunk. Long enough for an election, or for writes that are waiting for a slow disk. */
 const CHUNK_MS = 60_000;
 
+const NOT_YET_VERBATIM =
+  "A site adds such rows once all its boxes have run this release for the time in `upgrade-delay`. To replace all tables now, run: sqlite3 new.db < DUMP; trivet restore new.db";
+
 export interface LoadParts {
   readonly datastore: Datastore;
   readonly clock: Clock;
@@ -53,7 +56,7 @@ async function sendThroughLog(
 ): Promise<Loaded> {
   // The purpose of a restore may be to free disk space, so a restore may take the free space below the watermark.
   const leaveBytes = isAdded ? disk.watermarkBytes : reserveBytes(disk.watermarkBytes);
-  const parts = await prepareLoad(path, clock, { leaveBytes, only: isAdded ? "sql" : only });
+  const { parts, isOwn } = await prepareLoad(path, clock, { leaveBytes, only: isAdded ? "sql" : only });
   const neededBytes = leaveBytes + (await bytesToLoad(path, parts, isAdded));
   const nodes = [await ownFreeSpace(path), ...others()];
   if (parts.includes("etcd")) admitKeys();
@@ -67,11 +70,15 @@ async function sendThroughLog(
   for await (const chunks of readParts(path, parts)) {
     sequence += 1;
     const isEnd = chunks.chunk === null;
-    const adds = isEnd && isAdded && { adds: true as const };
+    const adds = isEnd && isAdded && { adds: true as const, isVerbatim: isOwn };
     const kept = chunks.keysChunk === null && { keptKeys: await listKept() };
     const proposal = { kind: "load", session: { id, sequence }, ...chunks, ...adds, ...kept } as const;
     const timeoutMs = isEnd ? fileTimeoutMs(sequence * LOAD_CHUNK_BYTES_MAX) : CHUNK_MS;
-    counts = readCounts(await datastore.write(proposal, new Deadline(clock, timeoutMs)), isEnd);
+    const results = await datastore.write(proposal, new Deadline(clock, timeoutMs));
+    const [first] = results;
+    if (isAdded && isOwn && first?.kind === "error" && /foreign key/i.test(first.message))
+      throw loadRefused({ code: "not-loadable", message: `${first.message} ${NOT_YET_VERBATIM}` });
+    counts = readCounts(results, isEnd);
     if (sequence > 1) continue;
     // The first entry has dropped the chunks of any interrupted load, so the reclaimed space is now known. Check the free space before
     // sending the last entry, because a node without enough space to apply that entry would be stuck.

@@ -1,4 +1,5 @@
 import { join } from "node:path";
+import { FIRST_FORMAT } from "../../../platform/encoding/format.ts";
 import { addDatabase } from "../backup/add-database.ts";
 import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "../backup/database-loader.ts";
 import { stageRestored } from "../backup/restored-file.ts";
@@ -62,8 +63,10 @@ export class AppFile extends ReplicatedDatabase {
     this.schema = readSchemaTraits(file, this.capture);
     const { connection, internals } = file;
     const loadPath = join(directory, LOAD_NAME);
-    this.loader = new DatabaseLoader(file, loadPath, (source, { adds, timeMs }) => {
-      const add = (): number => internals.unguarded(connection, () => addDatabase(connection, source));
+    this.loader = new DatabaseLoader(file, loadPath, (source, { adds, isVerbatim, timeMs }) => {
+      const checksKeys = !isVerbatim || this.capture.format === FIRST_FORMAT;
+      const add = (): number =>
+        internals.unguarded(connection, () => addDatabase(connection, source, checksKeys));
       if (adds) return this.capture.followSchema(timeMs, null, add);
       const rows = stageRestored(source, loadPath, directory);
       this.isSuperseded = true;

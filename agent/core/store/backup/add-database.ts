@@ -19,7 +19,7 @@ const ROWIDS = ["rowid", "_rowid_", "oid"];
  * `EngineInternals.unguarded`. Throws `SqliteError` or `StatementError`, for example on a name conflict, and the caller must then roll
  * back. Values are copied within SQLite's memory without conversion. The statistics of ANALYZE are not copied.
  */
-export function addDatabase(target: SqliteConnection, source: SqliteConnection): number {
+export function addDatabase(target: SqliteConnection, source: SqliteConnection, checksKeys: boolean): number {
   // Create the indexes before copying the rows, because building an index afterwards would sort all of its keys in memory.
   createTables(target, source);
   const tables = source.readRows(TABLES);
@@ -35,7 +35,7 @@ export function addDatabase(target: SqliteConnection, source: SqliteConnection):
     copyRows(target, source, "sqlite_sequence", false);
   }
   for (const type of ["view", "trigger"]) createAll(target, source, type);
-  requireParents(target);
+  if (checksKeys) requireParents(target);
   return rows;
 }
 

@@ -1,6 +1,6 @@
 import { renameSync, writeFileSync } from "node:fs";
 import type { ObjectSources } from "../data/saved-objects.ts";
-import { SqliteError, toErrorResult } from "../data/statement-error.ts";
+import { SqliteError, StatementError, toErrorResult } from "../data/statement-error.ts";
 import { requireIntact } from "../engine/database-check.ts";
 import { type SqliteConnection, withReadOnly, withUnjournaled } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
@@ -35,7 +35,7 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
   try {
     if (sqlPath === null) createEmpty(path);
     else withReadOnly(wasm, sqlPath, (source) => copyUserData(source, path));
-    if (format === "database" && withUnjournaled(wasm, path, mergeFullText)) {
+    if (withUnjournaled(wasm, path, mergeFullText) && format === "database") {
       // Copy the database again, because merging the full-text indexes leaves fragments of deleted text in the unused parts of pages.
       withReadOnly(wasm, path, (merged) => copyUserData(merged, tempPath));
       renameSync(tempPath, path);
@@ -50,7 +50,7 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
     if (format === "sql") renameSync(tempPath, path);
     return null;
   } catch (error) {
-    if (!(error instanceof SqliteError)) throw error;
+    if (!(error instanceof SqliteError || error instanceof StatementError)) throw error;
     return error.message;
   }
 }
@@ -79,6 +79,13 @@ export function copyUserData(source: SqliteConnection, path: string): void {
 export function renameReservedIndex(database: SqliteConnection): void {
   const found = "SELECT 1 FROM pragma_table_list WHERE type = 'virtual' AND lower(name) = '_trivet'";
   if (database.readValue(found) === undefined) return;
+  if (database.readValue("SELECT 1 FROM sqlite_schema WHERE lower(name) = '_trivet_config'") === undefined) {
+    // That release has dropped them from this file. SQLite can neither open nor drop such an index.
+    database.run("PRAGMA writable_schema = ON");
+    database.run("DELETE FROM sqlite_schema WHERE lower(name) = '_trivet'");
+    database.run("PRAGMA writable_schema = RESET");
+    return;
+  }
   // Otherwise any broken view would fail the change.
   database.run("PRAGMA legacy_alter_table = ON");
   database.run("ALTER TABLE _trivet RENAME TO trivet_index");

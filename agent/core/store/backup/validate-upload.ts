@@ -9,16 +9,16 @@ import {
   StatementError,
   toErrorResult,
 } from "../data/statement-error.ts";
-import { refuseDoubleQuotedText, requireParents } from "../engine/database-check.ts";
 import { type SqliteConnection, withReadOnly, withUnjournaled } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { withFile } from "../engine/sync-files.ts";
 import { extractKeySpace, IS_SAVED_TABLE, listParts } from "../keyvalue/saved-key-space.ts";
-import { quoteName, quoteText } from "../sql/sql-tokens.ts";
+import { quoteName } from "../sql/sql-tokens.ts";
 import type { BackupPart } from "../store.ts";
 import { ORIGIN_TABLE } from "../stream/timelines.ts";
 import { createTables, listStoredTables } from "./add-database.ts";
 import { requireDatabase } from "./database-loader.ts";
+import { findInconsistency, hasOwnLayout, requireWorking } from "./defects.ts";
 import { copyUserData, renameReservedIndex } from "./export-database.ts";
 import { IS_OBJECTS_TABLE, unpackObjects } from "./saved-objects.ts";
 
@@ -35,14 +35,23 @@ export interface ValidateOptions {
   readonly only: BackupPart | undefined;
 }
 
+export interface Loadable {
+  readonly parts: readonly BackupPart[];
+  /** True if the tables are from a backup of a site, and may have its defects. */
+  readonly isOwn: boolean;
+}
+
 /** The statements that create the database's schema, or the reason why it cannot be loaded. */
 export type ValidateResult =
-  | { readonly kind: "loadable"; readonly schema: readonly string[]; readonly parts: readonly BackupPart[] }
+  | ({ readonly kind: "loadable"; readonly schema: readonly string[] } & Loadable)
   | { readonly kind: "error"; readonly code: string; readonly message: string };
+
+/** A restore leaves these in a site that had the index of `renameReservedIndex`, because it keeps all tables with reserved names. */
+const LEFT_SHADOWS = "'_trivet_config', '_trivet_content', '_trivet_data', '_trivet_docsize', '_trivet_idx'";
 
 /** Selects the schema, omitting SQLite's and Trivet's own tables so that a quarantined `app.db` can be restored as it is. */
 const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (type = 'table' AND (${IS_SAVED_TABLE} OR ${IS_OBJECTS_TABLE}
-  OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name GLOB '${COPY_PREFIX}*' OR name IN ('${COPIES}', '_trivet_meta', '_trivet_sessions', '_trivet_load', '_trivet_stream', '_trivet_readers', '_trivet_retained', '_trivet_wills', '_trivet_outbox', '_trivet_usage', '_trivet_scans', '${ORIGIN_TABLE}')))`;
+  OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name GLOB '${COPY_PREFIX}*' OR name IN ('${COPIES}', '_trivet_meta', '_trivet_sessions', '_trivet_load', '_trivet_stream', '_trivet_readers', '_trivet_retained', '_trivet_wills', '_trivet_outbox', '_trivet_usage', '_trivet_scans', '${ORIGIN_TABLE}', ${LEFT_SHADOWS})))`;
 
 /** Validates an uploaded database and rewrites it in the layout of `app.db`. A defect that is missed here reaches every node. */
 export function validateUpload(
@@ -57,7 +66,7 @@ export function validateUpload(
       const parts = listParts(source).filter((part) => part === (only ?? part));
       if (parts.includes("etcd")) withUnjournaled(wasm, keysPath, (keys) => extractKeySpace(keys, source));
       if (only === undefined) unpackObjects(source, unpackedPath(path));
-      if (!parts.includes("sql")) return { schema: [], parts };
+      if (!parts.includes("sql")) return { schema: [], parts, isOwn: false };
       // Try the schema on an empty database first. VACUUM would also fail on a bad statement, but would not say which one.
       withUnjournaled(wasm, ":memory:", (empty) => createTables(empty, source));
       const isOwn = hasOwnLayout(source);
@@ -71,9 +80,10 @@ export function validateUpload(
       });
       withUnjournaled(wasm, tempPath, (copy) => {
         requireSafe(copy, isOwn);
-        if (!isOwn) requireWorking(copy);
+        // CREATE TABLE accepts foreign keys that SQLite cannot check.
+        if (!isOwn) requireWorking(copy, { skipsUncheckable: true });
       });
-      return { schema, parts };
+      return { schema, parts, isOwn };
     });
     // Rename only after closing the database, because Windows cannot replace an open file.
     if (found.parts.includes("sql")) renameSync(tempPath, path);
@@ -112,19 +122,6 @@ function refuseUtf16(path: string): void {
   );
 }
 
-/**
- * True for a replica's file and for a backup of one, from any release. Few other databases have this layout. It is no proof of origin, so
- * no check that protects the nodes may depend on it.
- */
-function hasOwnLayout(source: SqliteConnection): boolean {
-  return (
-    source.readValue("PRAGMA page_size") === PAGE_BYTES &&
-    source.readValue("PRAGMA auto_vacuum") === INCREMENTAL_VACUUM
-  );
-}
-
-const INCREMENTAL_VACUUM = 2;
-
 /** Rejects what would harm the nodes. An index that does not match its table would stop every node at the first write that touches it. */
 function requireSafe(database: SqliteConnection, isOwn: boolean): void {
   database.run("PRAGMA ignore_check_constraints = ON");
@@ -145,25 +142,4 @@ function requireSafe(database: SqliteConnection, isOwn: boolean): void {
       "not-loadable",
       `A row in ${oversized} exceeds the limit of ${VALUE_BYTES_MAX / 2 ** 20} MiB.`,
     );
-}
-
-function findInconsistency(database: SqliteConnection, table: string): string | null {
-  try {
-    const verdict = database.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
-    return verdict === "ok" ? null : String(verdict);
-  } catch (error) {
-    return toErrorResult(error).message;
-  }
-}
-
-/**
- * Rejects what has worked in another program, and would fail here. Migrations can leave the same defects in a site, and its backups must
- * restore all the same, so this is only for foreign files.
- */
-function requireWorking(database: SqliteConnection): void {
-  // Skip foreign keys that SQLite cannot check, because CREATE TABLE accepts them.
-  requireParents(database, { skipsUncheckable: true });
-  // The next check needs a journal to roll back its changes.
-  database.run("PRAGMA journal_mode = MEMORY");
-  refuseDoubleQuotedText(database);
 }

@@ -184,6 +184,8 @@ export interface LoadCommand extends Timestamped {
   readonly keysChunk?: Uint8Array | null;
   /** Set on the final command if the restore must leave some etcd keys as they are. The ranges do not overlap. */
   readonly keptKeys?: readonly KeyRange[];
+  /** With `adds`: the foreign keys are not checked. Format 1 ignores this. */
+  readonly isVerbatim?: boolean;
 }
 
 export type StreamRequest =

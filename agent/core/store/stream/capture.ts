@@ -134,7 +134,7 @@ export class Capture {
 
   /** Follows the cluster to a newer format. A table that has NULL in a key gets a reset, so that readers learn those rows' rowids. */
   upgrade(format: number, timeMs: number): void {
-    if (format <= this.#format) return;
+    if (format <= this.format) return;
     this.#file.writeMeta("format", format);
     if (!this.isOn) return;
     this.#syncTriggers();
@@ -159,7 +159,7 @@ export class Capture {
   }
 
   /** The cluster's format. */
-  get #format(): number {
+  get format(): number {
     return Number(this.#file.readMeta("format") ?? FIRST_FORMAT);
   }
 
@@ -200,7 +200,7 @@ export class Capture {
   /** Returns null unless the table has its triggers. */
   #shapeOf(table: string): TableShape | null {
     return this.topics.get(asciiLowerCase(table))
-      ? readShape(this.#file.connection, table, this.#format)
+      ? readShape(this.#file.connection, table, this.format)
       : null;
   }
 
@@ -276,7 +276,7 @@ export class Capture {
   #syncTriggers(): void {
     const { connection } = this.#file;
     const shapes = this.tables.flatMap(
-      (table) => (this.#muted.has(table) ? null : readShape(connection, table, this.#format)) ?? [],
+      (table) => (this.#muted.has(table) ? null : readShape(connection, table, this.format)) ?? [],
     );
     const present = new Set(connection.readRows(TRIGGERS).map(([, text]) => text));
     const wanted = shapes.map(defineTriggers);

@@ -9,6 +9,7 @@ import { type Clock, pause } from "../../../platform/clock.ts";
 import { parseErrorCode } from "../../../platform/errors.ts";
 import { diskSpaceAt } from "../../../platform/files/disk-space.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import type { Loadable } from "../backup/validate-upload.ts";
 import { LOAD_CHUNK_BYTES_MAX } from "../data/limits.ts";
 import { unpackedPath } from "../data/saved-objects.ts";
 import type { LoadCommand } from "../data/types.ts";
@@ -36,14 +37,14 @@ interface LoadOptions {
 const deflate = promisify(deflateRaw);
 
 /**
- * Verifies that the database at `path` can be loaded, and writes one file per part for `readParts`. Resolves with the parts. Rejects with
+ * Verifies that the database at `path` can be loaded, and writes one file per part for `readParts`. Rejects with
  * `not-a-database`, `not-loadable`, `too-expensive` or `no-load-space`.
  */
 export async function prepareLoad(
   path: string,
   clock: Clock,
   { leaveBytes, only }: LoadOptions,
-): Promise<readonly BackupPart[]> {
+): Promise<Loadable> {
   await verifyChecksum(path);
   requireFreeSpace(await ownFreeSpace(path), (await stat(path)).size + leaveBytes);
   const tempPath = `${path}-temp`;
@@ -53,13 +54,12 @@ export async function prepareLoad(
   );
   if (checked.kind === "error") throw loadRefused(checked);
   await requireWritable(checked.schema, clock);
-  const { parts } = checked;
-  if (parts.length === 0)
+  if (checked.parts.length === 0)
     throw loadRefused({
       code: "not-loadable",
       message: `The file has no ${only} data. To restore what it has, pass --all.`,
     });
-  return parts;
+  return checked;
 }
 
 /** Returns the free bytes that each node needs to load the files from `prepareLoad`. */
