@@ -1,7 +1,11 @@
 import { constants } from "node:os";
 import { getSystemErrorName } from "node:util";
 
-/** Copies extended attributes, which include POSIX ACLs and file capabilities. Node has no calls for them, so this uses those of libc. */
+/**
+ * Copies extended attributes, which include POSIX ACLs and file capabilities. Node has no calls for them, so this uses those of libc,
+ * although `node:ffi` is experimental. No program fits: `cp` never removes an attribute, a process for each file would outlast the pause of
+ * the pods, and `getfattr -R` and rsync walk by path, where a pod can swap a directory for a link.
+ */
 
 /** Linux's limit for a value, and for a file's list of names. */
 const BYTES_MAX = 64 * 1024;
