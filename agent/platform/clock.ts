@@ -79,3 +79,8 @@ export function parseTimeStamp(stamp: string): number {
 
 /** A lower bound for the current time, in milliseconds since 1970, because this code did not exist before then. */
 export const EARLIEST_MS = Date.UTC(2026, 0);
+
+/** Formats a Unix time in milliseconds as the log does, such as `2027-01-08T09:14:02.511Z`. */
+export function formatIsoTime(wallMs: number): string {
+  return new Date(wallMs).toISOString();
+}

@@ -906,6 +906,11 @@ paths:
       responses:
         '200':
           description: Success.
+          headers:
+            trivet-revision:
+              description: Identifies the data.
+              schema:
+                type: integer
           content:
             application/vnd.sqlite3:
               schema:
@@ -919,6 +924,12 @@ paths:
       summary: Has every replica delete the data that `POST /boot?keep` has kept.
       description: 'Has every replica delete the data that `POST /boot?keep` has kept. Role: `local`.'
       x-role: local
+      parameters:
+        - name: revision
+          in: query
+          description: The `trivet-revision` of the data that you have saved. It is required.
+          schema:
+            type: integer
       responses:
         '200':
           description: Success.
@@ -5163,6 +5174,9 @@ components:
         cluster:
           description: The id of the cluster that made it.
           type: string
+        isReplaced:
+          description: True if it holds the data that a restore has replaced.
+          type: boolean
         parts:
           description: What it holds.
           type: array

@@ -11,7 +11,11 @@
  * - What a release has stored opens, whole, in every later build, unchanged or through a tested migration. So the code that reads a released
  *   format is never removed. Format 1 is what commit fe4f2127 writes, and `test/fixtures/` has the proof.
  *
- * Format 2 adds the rowid to the messages about a captured row whose key has NULL, and `LoadCommand.isVerbatim`.
+ * In format 2:
+ *
+ * - The messages about a captured row whose key has NULL have its rowid.
+ * - A captured table's resets name the collations of its foreign keys: see `withCollations` in `capture-sql.ts`.
+ * - A load can add rows without their parents: see `LoadCommand.isVerbatim`.
  *
  * A newer SQLite is not a new format, although it may store other rows for the same entry: see `RowComparison`.
  */

@@ -1,3 +1,4 @@
+import { formatIsoTime } from "../../../platform/clock.ts";
 import { bool, lenientObject, list, nullable, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
@@ -315,6 +316,6 @@ function describeDoubt({ name, sinceMs, savedTo }: Doubt): Problem {
     savedTo === undefined
       ? `Only ${name} can tell, because another box had lost power or crashed.`
       : `${name} has returned with writes that the site lacks, and ${savedTo ? `keeps them in ${savedTo}` : "could not save them"}.`;
-  const text = `Acknowledged writes from before ${Temporal.Instant.fromEpochMilliseconds(Math.floor(sinceMs))} may be missing. ${where}`;
+  const text = `Acknowledged writes from before ${formatIsoTime(sinceMs)} may be missing. ${where}`;
   return createProblem("writes-may-be-missing", name, text);
 }
