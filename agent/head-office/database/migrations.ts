@@ -85,9 +85,9 @@ export const MIGRATIONS: readonly Migration[] = [
   },
   {
     statements: ({ types: { integer, blob, time }, serialKey }) => [
-      // See `doubles.ts`.
-      `CREATE TABLE trivet_purge (site text, name text, began ${integer}, digest text, born ${integer}, key text NOT NULL,
-      PRIMARY KEY (site, name, began, digest, born))`,
+      // See `renumbered.ts`.
+      `CREATE TABLE trivet_purge (site text, name text, began ${integer}, digest text, op text, born ${integer}, key text NOT NULL,
+      PRIMARY KEY (site, name, began, digest, op, born))`,
       // See `large-values.ts`. `asked` is NULL once the site has answered for the row's last message.
       `CREATE TABLE trivet_value (id ${serialKey}, site text NOT NULL, name text NOT NULL, born ${integer} NOT NULL, field text NOT NULL,
       key text NOT NULL, place text NOT NULL, asked ${integer}, digest text, received ${integer} NOT NULL DEFAULT 0,
@@ -100,7 +100,7 @@ export const MIGRATIONS: readonly Migration[] = [
       "CREATE INDEX trivet_old_value_by_site ON trivet_old_value (site, replaced_at)",
     ],
     adds: {
-      trivet_purge: "site name began digest born key",
+      trivet_purge: "site name began digest op born key",
       trivet_value: "id site name born field key place asked digest received is_stored",
       trivet_part: "value start bytes",
       trivet_old_value: "id site name key born field replaced_at bytes",

@@ -10,6 +10,12 @@ const LINE =
 const COPY = "CREATE TABLE copy AS SELECT * FROM sale";
 const EMPTY = [COPY, "DELETE FROM sale"];
 const refill = (columns: string) => [`INSERT INTO sale SELECT ${columns} FROM copy`, "DROP TABLE copy"];
+const ADD = "ALTER TABLE sale ADD COLUMN x INT DEFAULT 1";
+const DUPLICATE = "INSERT INTO sale (id, cents) SELECT id + 10, cents FROM sale";
+const PURGE_OLD = "DELETE FROM sale WHERE id < 10";
+const NOTES = ["ALTER TABLE sale ADD COLUMN note TEXT", "UPDATE sale SET note = 'no. ' || id"];
+const DROP = "ALTER TABLE sale DROP COLUMN note";
+const RENAME = "ALTER TABLE sale RENAME note TO remark";
 
 /** Each list of statements is a transaction. They leave the site with the same three sales. */
 const RETURNS = {
@@ -21,6 +27,36 @@ const RETURNS = {
     ["UPDATE sale SET cents = 0", COPY, "DROP TABLE sale"],
     [SALE],
     refill("id, 100 << id - 1"),
+  ],
+  "later, with an added column": [EMPTY, [ADD], refill("*, 1")],
+  "later, with values in an added column": [
+    ["ALTER TABLE sale ADD COLUMN x INT"],
+    EMPTY,
+    refill("id, cents, 1"),
+  ],
+  "later, without a dropped column": [NOTES, EMPTY, [DROP], refill("id, cents")],
+  "later, with a renamed column": [NOTES, EMPTY, [RENAME], refill("*")],
+  "later, in a table with another column": [
+    [...EMPTY, "DROP TABLE sale"],
+    ["CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INT, x INT)"],
+    refill("id, cents, 1"),
+  ],
+  "under other keys, with an added column": [[...EMPTY, ADD, ...refill("id + 10, cents, 1")]],
+  "under other keys, with values in an added column": [[ADD, ...EMPTY, ...refill("id + 10, cents, 2")]],
+  "under other keys, without a dropped column": [NOTES, [...EMPTY, DROP, ...refill("id + 10, cents")]],
+  "under other keys, with a renamed column": [NOTES, [...EMPTY, RENAME, ...refill("id + 10, cents, note")]],
+  "under other keys, and are then updated": [
+    NOTES,
+    [...EMPTY, ...refill("id + 10, cents, note")],
+    ["UPDATE sale SET note = 'paid'"],
+  ],
+  "before their purge": [[DUPLICATE, PURGE_OLD]],
+  "before an added column and their purge": [[DUPLICATE, ADD, PURGE_OLD]],
+  "before a dropped column and their purge": [NOTES, [DUPLICATE, DROP, PURGE_OLD]],
+  "before their purge and a dropped column": [NOTES, [DUPLICATE, PURGE_OLD, DROP]],
+  "before a renamed column and their purge": [
+    NOTES,
+    ["INSERT INTO sale SELECT id + 10, cents, note FROM sale", RENAME, PURGE_OLD],
   ],
 } as Record<string, string[][]>;
 
@@ -77,7 +113,53 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         },
       );
 
-    await t.test("or keeps them", async (t) => {
+    await t.test("only the rows that return are marked, however the work is sliced", async (t) => {
+      const { shop, state } = await open(t);
+      await shop.execute(`${series(250)} INSERT INTO sale SELECT NULL, 1 FROM n`, ...NOTES);
+      await shop.settle();
+      shop.sliceMs = 0;
+      await shop.execute(
+        "INSERT INTO sale (id, cents) SELECT id + 1000, cents FROM sale WHERE id > 2 AND id <> 9",
+        DROP,
+        ADD,
+        "DELETE FROM sale WHERE id < 1000",
+      );
+      t.strictSame(await state(), ["503 1599", "head office may count 250 rows of sale twice"]);
+      await office.requestCheck(shop.site, "sale", "drop");
+      t.strictSame(await state(), ["253 950", null]);
+    });
+
+    await t.test("a draft that its own transaction copies and purges is a problem", async (t) => {
+      const { shop, state } = await open(t);
+      await shop.execute("INSERT INTO sale VALUES (-1, 5), (4, 5)", "DELETE FROM sale WHERE id = -1");
+      t.strictSame(await state(), ["5 710", "head office may count 1 row of sale twice"]);
+    });
+
+    await t.test("a till that sells and purges raises no problem", async (t) => {
+      const { shop, state } = await open(t);
+      const sell = (id: number, cents: number) => [
+        `INSERT INTO sale (id, cents) VALUES (${id}, ${cents})`,
+        `INSERT INTO line VALUES (${id}, 1, 'tea')`,
+      ];
+      const purge = (id: number) => `DELETE FROM sale WHERE id <= ${id}`;
+      await shop.execute(...sell(4, 100));
+      await shop.execute(purge(1));
+      await shop.execute(...sell(5, 100));
+      await shop.execute(...sell(6, 1), purge(4));
+      await shop.execute(purge(5), ADD, "INSERT INTO sale VALUES (7, 2, 1)");
+      await shop.execute(...sell(8, 3), ...sell(9, 3), purge(9));
+      await shop.execute(...sell(1, 4));
+      t.strictSame(await state(), ["10 913", null]);
+    });
+
+    await t.test("a NULL tells two sales apart, unless its column was added", async (t) => {
+      const { shop, state } = await open(t);
+      await shop.execute("UPDATE sale SET cents = NULL WHERE id = 1", "DELETE FROM sale");
+      await shop.execute("INSERT INTO sale VALUES (1, 5)");
+      t.strictSame(await state(), ["4 605", null]);
+    });
+
+    await t.test("a person may keep the marked rows", async (t) => {
       const { shop, state } = await open(t);
       await shop.execute("DELETE FROM sale");
       await shop.execute("INSERT INTO sale VALUES (1, 100), (2, 5)");

@@ -12,15 +12,7 @@ import { addHistory, PAGE_ROWS, takeRowsAt } from "../history.ts";
 import { addReferences, hasLaterReferrer, referencesOf } from "../keys/reference-index.ts";
 import { keysOf, showKeys } from "../keys/row-key.ts";
 import { approximate, columnNameOf, columnTypeOf, isJunk, isMisfit, OWN_COLUMNS, toCell } from "./columns.ts";
-import {
-  addPurges,
-  forgetEarlierPurges,
-  isDouble,
-  isJustPurged,
-  markDouble,
-  type Sourced,
-  takeRenumbered,
-} from "./doubles.ts";
+import { isDouble, type Sourced } from "./doubles.ts";
 import type { Job, Pass, RowPlace } from "./job.ts";
 import { keepOldValues, takeOldValue } from "./old-values.ts";
 import {
@@ -32,6 +24,7 @@ import {
   omittedSize,
   toWishes,
 } from "./omitted.ts";
+import { addEntries, forgetEarlierEntries, hasEntry, markPairs, toEntries } from "./renumbered.ts";
 import { isRichType } from "./rich-types.ts";
 import { decodeVersion, encodeVersion, fromCells, type TypedColumns, toCells } from "./row-cells.ts";
 import { RowSet } from "./row-set.ts";
@@ -213,6 +206,16 @@ export class FleetTable {
       await this.#checkRichKeys(source);
       await this.#checkRestoredParents(source, rows.added);
     }
+  }
+
+  /** Call this if the site's table may have lost columns. The rows of its transaction must be compared without them. */
+  async renewDigests(source: Source, job: Job): Promise<void> {
+    if (!source.keepsPurged || source.transaction === source.position) return;
+    await this.visit(job, "digest", source, hasEntry(source), async (rows) => {
+      const entries = rows.flatMap((row) => toEntries(isCurrent(row) ? "insert" : "purge", [source, row]));
+      await this.#addEntries(entries);
+      await markPairs(this.#transaction, this, source, entries);
+    });
   }
 
   /** Writes rows that a restore has made current again. They take their keys back. */
@@ -488,20 +491,35 @@ export class FleetTable {
   }
 
   /** Marks the rows that may have returned under another key. Call this once `rows` are written. */
-  async #markRenumbered({ purged, added }: RowSet): Promise<void> {
-    const transaction = this.#transaction;
-    const kept = purged.filter(([source, row]) => row.purgedAt !== null && row.changed === source.position);
-    for (const entry of await addPurges(transaction, kept)) this.#writing.onWritten(`${entry[0]}`, entry);
-    const inserted = added.filter(
-      ([source, row]) => source.followsPurge && source.keepsPurged && row.isExact,
-    );
-    for (const [source, place] of await takeRenumbered(transaction, inserted)) {
-      const found = await this.readAt(source.site, [place]);
-      const formers = found.filter((row) => isJustPurged(source, row) && !isDouble(row));
-      await this.write(formers.map((row) => markDouble(row, source.position)));
+  async #markRenumbered({ purged, inserted }: RowSet): Promise<void> {
+    const purges = purged.filter(([source, row]) => row.purgedAt !== null && row.changed === source.position);
+    const inserts = inserted.filter(([source]) => source.keepsPurged);
+    const changes = [
+      ...purges.map((each) => ({ source: each[0], entries: toEntries("purge", each) })),
+      ...inserts.map((each) => ({ source: each[0], entries: toEntries("insert", each) })),
+    ].toSorted((one, other) => one.source.position - other.source.position);
+    const latest = [...lastOfEachSite(changes.map(({ source }) => source))];
+    const transactions = Map.groupBy(changes, ({ source }) => `${source.transaction} ${source.site}`);
+    const purging = new Set(purges.map(([source]) => source));
+    const unpaired: Cells[] = [];
+    for (const group of transactions.values()) {
+      const last = group.at(-1)?.source;
+      const entries = group.flatMap((change) => change.entries);
+      if (last && (last.followsPurge || purging.has(last))) {
+        await this.#addEntries(entries);
+        await markPairs(this.#transaction, this, last, entries);
+      } else if (last && latest.includes(last)) {
+        // Most transactions only insert. Of those, only a site's latest can still go on to purge.
+        unpaired.push(...entries);
+      }
     }
-    for (const source of lastOfEachSite(kept.map(([each]) => each)))
-      await forgetEarlierPurges(transaction, source);
+    await this.#addEntries(unpaired);
+    await forgetEarlierEntries(this.#transaction, latest);
+  }
+
+  #addEntries(entries: readonly Cells[]): Promise<void> {
+    for (const entry of entries) this.#writing.onWritten(`${entry[0]}`, entry);
+    return addEntries(this.#transaction, entries);
   }
 
   /** A restore may bring back a parent that head office has deleted. Its key may have meant another row since, whose children are kept. */

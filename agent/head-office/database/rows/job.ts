@@ -12,6 +12,7 @@ const PASSES = [
   "index",
   "settle",
   "fill",
+  "digest",
   "sweep",
   "rekey",
   "doubt",

@@ -88,6 +88,8 @@ export class RowSet {
   /** The rows that a message has purged, and those that one has added, each with that message. */
   readonly purged: Sourced[] = [];
   readonly added: Sourced[] = [];
+  /** Copies of the inserted ones among them, which later messages do not change. */
+  readonly inserted: Sourced[] = [];
   /** By site and key, oldest first. */
   readonly #rows = new Map<string, StoredRow[]>();
   readonly #now: string;
@@ -193,7 +195,8 @@ export class RowSet {
 
   #noteAdded(source: Source, row: StoredRow): void {
     this.added.push([source, row]);
-    if (!row.isExact) source.onAdded();
+    if (row.isExact) this.inserted.push([source, { ...row }]);
+    else source.onAdded();
     for (const former of this.#holdersOf(row))
       if (mayHaveReturned(source, former, row)) Object.assign(former, markDouble(former, source.position));
   }

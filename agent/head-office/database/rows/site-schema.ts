@@ -16,6 +16,8 @@ export type Redirects = readonly (readonly [from: string, to: string])[];
 
 export interface SiteColumn extends Column {
   readonly id: string;
+  /** The position of the message that has added the column. It is missing if head office has known the table only with it. */
+  readonly addedAt?: number;
 }
 
 /** What one site's table looks like. All names are as `tableNameOf` returns them. */
@@ -74,6 +76,17 @@ export function withColumn(schema: SiteSchema, added: SiteColumn): SiteSchema {
   return { ...schema, columns: [...others, added].slice(0, COLUMNS_MAX) };
 }
 
+/** Dates the columns that the `earlier` schema lacks with `position`. The others keep their dates. */
+export function withAddedAt(schema: SiteSchema, earlier: SiteSchema, position: number): SiteSchema {
+  if (earlier.columns.length === 0) return schema;
+  const dates = new Map(earlier.columns.map(({ id, addedAt }) => [id, addedAt]));
+  const columns = schema.columns.map((column) => {
+    const addedAt = dates.has(column.id) ? dates.get(column.id) : position;
+    return addedAt === undefined ? column : { ...column, addedAt };
+  });
+  return { ...schema, columns };
+}
+
 /** A migration or a restore may take a foreign key's columns from the site. The former rows still have them, and must follow their parents. */
 export function withFormerReferences(schema: SiteSchema, earlier: SiteSchema): SiteSchema {
   const isLost = (id: string) => !schema.columns.some((each) => each.id === id);
@@ -100,6 +113,8 @@ export class Layout {
   readonly key: readonly string[];
   /** The columns that the site has dropped. A row keeps its last value in them. */
   readonly dropped: ReadonlySet<string>;
+  /** See `SiteColumn.addedAt`. */
+  readonly addedAt: ReadonlyMap<string, number>;
   /** The types that the site has declared, which may differ from head office's. */
   readonly types: ReadonlyMap<string, ColumnType>;
   /** The foreign keys, with head office's names for their own columns. */
@@ -117,6 +132,9 @@ export class Layout {
     this.key = key.map(columnOfId);
     this.types = new Map(columns.map(({ id, type }) => [columnOfId(id), columnTypeOf(type)]));
     this.dropped = new Set(dropped.map(columnOfId).filter((column) => !this.types.has(column)));
+    this.addedAt = new Map(
+      columns.flatMap(({ id, addedAt }) => (addedAt === undefined ? [] : [[columnOfId(id), addedAt]])),
+    );
     this.#byName = new Map(columns.map(({ name, id }) => [name, columnOfId(id)]));
     this.references = references.map((each) => ({ ...each, columns: each.columns.map(columnOfId) }));
     this.referring = new Set(this.references.flatMap((each) => each.columns));

@@ -19,6 +19,7 @@ import {
   Layout,
   toSiteColumn,
   toSiteSchema,
+  withAddedAt,
   withColumn,
   withFormerReferences,
   withRedirects,
@@ -152,7 +153,8 @@ export class TableWriter {
       case "reset":
         return this.#reset(target, id, change);
       case "add column": {
-        await work.adopt(state, table, withColumn(state.schema, toSiteColumn(change.column)), job);
+        const schema = withColumn(state.schema, toSiteColumn(change.column));
+        await work.adopt(state, table, withAddedAt(schema, state.schema, source.position), job);
         const column = Layout.of(state.schema).columnOf(change.column.name);
         if (change.value === null || job.isInterrupted) return;
         if (!(await fill(table, source, column, change.value, job))) state.isStale = true;
@@ -173,7 +175,8 @@ export class TableWriter {
     await table.flush();
     // The rows of a table that the site has dropped stay as they are, because the next step of a migration may bring it back.
     const exists = reset.columns.length > 0;
-    if (exists) await work.adopt(state, table, withFormerReferences(toSiteSchema(reset), state.schema), job);
+    const schema = withFormerReferences(toSiteSchema(reset), state.schema);
+    if (exists) await work.adopt(state, table, withAddedAt(schema, state.schema, source.position), job);
     if (job.isInterrupted) return;
     const [before, after] = [source.layout, Layout.of(state.schema)];
     state.hasNewKey ||= before.key.length > 0 && `${before.key}` !== `${after.key}`;
@@ -191,6 +194,7 @@ export class TableWriter {
         source.site,
         `The site has dropped ${dropped.join(", ")} from ${state.table}. Its rows keep their values at head office.`,
       ]);
+    await table.renewDigests({ ...source, layout: after }, job);
   }
 
   async #endSnapshot(
