@@ -124,7 +124,7 @@ export async function readSqliteFile<T>(
   }
 }
 
-/** Up to commit fe4f2127, the collector kept other programs from writing with a directory in the place of SQLite's shared memory. */
+/** Up to release 0.1.0, the collector kept other programs from writing with a directory in the place of SQLite's shared memory. */
 function hasOldLock(path: string): boolean {
   return existsSync(`${path}-shm/`);
 }
