@@ -158,7 +158,10 @@ t.test("a site is restored from the desk", async (t) => {
     await box.untilHealthy(3);
     await untilAnswer(box, "2 empty");
     await atSite("backup list");
-    t.match(await atSite(`restore ${time} --all --yes`), /etcd keys\.\nRestored the volume notes\/data/);
+    t.match(
+      await atSite(`restore ${time} --all --yes`),
+      /etcd keys\.\nRestored \d+ objects?, .*\nRestored the volume notes\/data/,
+    );
     t.match(await box.trivet("sql", SUM), "sum 100");
     for (const each of fresh)
       await each.untilShown("get secret pin -o jsonpath={.data.pin}", RegExp(btoa("4711")));
