@@ -202,6 +202,11 @@ t.test("damaged data is repaired automatically", async (t) => {
             /committed entries that the leader does not have/.test(problem),
           ),
         );
+        // To save its data, the node restarts its member, which then knows of no conflict until it next hears from a leader.
+        await behind.untilStatus("the node has saved its data", ({ problems }) =>
+          problemsIn(problems).includes(`${holder.name} has returned with writes that the site lacks`),
+        );
+        await holder.untilStatus("knows of the conflict again", ({ raft }) => raft.replicaFault === "forked");
         await behind.untilStatus("the others report it too", ({ cluster, problems }) => {
           return (
             problemsIn(problems).includes(`${holder.name} has a log that conflicts`) &&
