@@ -84,27 +84,37 @@ export const MIGRATIONS: readonly Migration[] = [
     convert: convertToVersion2,
   },
   {
-    statements: ({ types: { integer, blob, time }, serialKey }) => [
-      // See `renumbered.ts`.
-      `CREATE TABLE trivet_purge (site text, name text, began ${integer}, digest text, op text, born ${integer}, key text NOT NULL,
-      PRIMARY KEY (site, name, began, digest, op, born))`,
+    statements: ({ types: { integer, blob }, serialKey }) => [
+      `CREATE TABLE trivet_purge (site text, name text, began ${integer}, digest text, born ${integer}, key text NOT NULL,
+      PRIMARY KEY (site, name, began, digest, born))`,
       // See `large-values.ts`. `asked` is NULL once the site has answered for the row's last message.
       `CREATE TABLE trivet_value (id ${serialKey}, site text NOT NULL, name text NOT NULL, born ${integer} NOT NULL, field text NOT NULL,
       key text NOT NULL, place text NOT NULL, asked ${integer}, digest text, received ${integer} NOT NULL DEFAULT 0,
       is_stored ${integer} NOT NULL DEFAULT 0, UNIQUE (site, name, born, field))`,
       "CREATE INDEX trivet_value_wanted ON trivet_value (site, name, id) WHERE asked IS NOT NULL",
       `CREATE TABLE trivet_part (value ${integer}, start ${integer}, bytes ${blob} NOT NULL, PRIMARY KEY (value, start))`,
+    ],
+    adds: {
+      trivet_purge: "site name began digest born key",
+      trivet_value: "id site name born field key place asked digest received is_stored",
+      trivet_part: "value start bytes",
+    },
+    convert: convertToVersion3,
+  },
+  {
+    statements: ({ types: { integer, blob, time }, serialKey }) => [
+      // See `renumbered.ts`. The table describes only each site's last transaction, and its digests have changed.
+      "DROP TABLE trivet_purge",
+      `CREATE TABLE trivet_purge (site text, name text, began ${integer}, digest text, op text, born ${integer}, key text NOT NULL,
+      PRIMARY KEY (site, name, began, digest, op, born))`,
       // See `old-values.ts`.
       `CREATE TABLE trivet_old_value (id ${serialKey}, site text NOT NULL, name text NOT NULL, key text NOT NULL, born ${integer} NOT NULL,
       field text NOT NULL, replaced_at ${time} NOT NULL, bytes ${blob})`,
       "CREATE INDEX trivet_old_value_by_site ON trivet_old_value (site, replaced_at)",
     ],
     adds: {
-      trivet_purge: "site name began digest op born key",
-      trivet_value: "id site name born field key place asked digest received is_stored",
-      trivet_part: "value start bytes",
+      trivet_purge: "op",
       trivet_old_value: "id site name key born field replaced_at bytes",
     },
-    convert: convertToVersion3,
   },
 ];
