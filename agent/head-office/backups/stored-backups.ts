@@ -57,6 +57,7 @@ export class StoredBackups {
    */
   async check(): Promise<number> {
     let backups = 0;
+    const refusals: string[] = [];
     for (const repository of this.#places.flat()) {
       if (repository.closure?.isSuspect || !(await repository.exists(this.#options.signal))) continue;
       const access = repository.closure
@@ -64,10 +65,13 @@ export class StoredBackups {
         : await this.#asOfNow(repository, ["snapshots", "index"]);
       await this.#verify(repository, access, "--no-lock");
       const found = await this.#list([repository]);
-      for (const backup of found.filter(holdsDatabase))
-        await tryRestore(backup, repository.access, this.#options);
+      for (const backup of found.filter(holdsDatabase)) {
+        const refusal = await tryRestore(backup, repository.access, this.#options);
+        if (refusal !== null) refusals.push(refusal);
+      }
       backups += found.length;
     }
+    if (refusals.length > 0) throw new TrivetError("backup-failed", refusals.join("\n"));
     return backups;
   }
 

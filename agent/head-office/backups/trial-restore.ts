@@ -5,7 +5,7 @@ import { pipeline } from "node:stream/promises";
 import { prepareLoad } from "../../core/store/worker/prepare-load.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type Backup, formatBackupTime } from "../../services/backup/backup.ts";
 import {
   atMost,
@@ -16,12 +16,12 @@ import {
 } from "../../services/backup/database-files.ts";
 import { type RepositoryAccess, type ResticOptions, runRestic } from "../../services/backup/restic.ts";
 
-/** Downloads a backup of the database, and prepares it as a restore does. Rejects with `backup-failed` if a restore would refuse it. */
+/** Downloads a backup of the database, and prepares it as a restore does. Resolves with the reason why a restore would refuse it, or with null. */
 export async function tryRestore(
   backup: Backup,
   access: RepositoryAccess,
   options: ResticOptions,
-): Promise<void> {
+): Promise<string | null> {
   await using scratch = await mkdtempDisposable(join(options.directory, "restore-"));
   const download = async (file: string): Promise<string> => {
     const path = join(scratch.path, file);
@@ -40,9 +40,9 @@ export async function tryRestore(
     for (const only of manifest.hasEtcd ? (["sql", "etcd"] as const) : (["sql"] as const))
       await prepareLoad(await download(FILES[only]), systemClock, { leaveBytes: 0, only });
     if (manifest.hasObjects) await prepareLoad(await download(FILES.objects), systemClock, { leaveBytes: 0 });
+    return null;
   } catch (cause) {
     if (!isTrivetError(cause) || cause.code === "no-load-space") throw cause;
-    const message = `The backup of ${formatBackupTime(backup.arrivedMs)} cannot be restored. ${cause.message}`;
-    throw new TrivetError("backup-failed", message, { cause });
+    return `The backup of ${formatBackupTime(backup.arrivedMs)} cannot be restored. ${cause.message}`;
   }
 }

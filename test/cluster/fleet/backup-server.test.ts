@@ -134,11 +134,12 @@ t.test("a site can add to its own backups, and do nothing else", async (t) => {
     t.equal(await office.run("backup check 0007"), "0007: 1 backup, no damage\n");
   });
 
-  await t.test("the check finds a backup that a restore would refuse", async (t) => {
-    await other.client.backUp("edited", Date.now(), "CREATE TABLE t (a UNIQUE ON CONFLICT ROLLBACK)");
+  await t.test("the check finds each backup that a restore would refuse", async (t) => {
+    for (const name of ["edited", "edited again"])
+      await other.client.backUp(name, Date.now(), "CREATE TABLE t (a UNIQUE ON CONFLICT ROLLBACK)");
     t.match(await office.try("backup check 0007"), {
       code: 1,
-      stderr: /The backup of \S+ cannot be restored.*ROLLBACK is not supported/,
+      stderr: /(?:The backup of \S+ cannot be restored.*ROLLBACK is not supported.*?){2}/s,
     });
   });
 });
