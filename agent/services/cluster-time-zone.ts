@@ -15,9 +15,9 @@ interface ClusterTimeZoneOptions {
 }
 
 /**
- * Writes the cluster's time zone. A new cluster takes the zone of one of its first boxes. After that, only the setting `time-zone` changes
- * the zone, although a node with newer tzdata refreshes the stored UTC offsets. A node writes only once per start or setting change, so
- * nodes that disagree do not keep overwriting each other.
+ * Writes the cluster's time zone. A new cluster takes the zone of one of its first boxes. After that, only the setting `time-zone` or a
+ * restore changes the zone, although a node with newer tzdata refreshes the stored UTC offsets. A node writes only once per start or setting
+ * change, so nodes that disagree do not keep overwriting each other.
  */
 export class ClusterTimeZone implements Service {
   readonly #options: ClusterTimeZoneOptions;
@@ -49,8 +49,11 @@ export class ClusterTimeZone implements Service {
     // With no `time-zone` setting, keep the stored zone until this node has read the fleet's documents, which may contain the setting.
     const name = timeZone ?? (live.isFollowing ? null : stored?.name) ?? ownName;
     const hasNewerTzdata = name !== UTC.name && (process.versions["tz"] ?? "") > (stored?.tzdata ?? "");
-    if (name === stored?.name && ownName === stored.ownName && !hasNewerTzdata) return;
-    const zone = { ...lookUpTimeZone(name), ownName };
+    const wasProvisional = stored === null || stored.isProvisional === true;
+    const isProvisional = wasProvisional && timeZone === null;
+    const isSame = name === stored?.name && ownName === stored.ownName && isProvisional === wasProvisional;
+    if (isSame && !hasNewerTzdata) return;
+    const zone = { ...lookUpTimeZone(name), ownName, isProvisional };
     const body = TIME_ZONE.encode(zone);
     const revision = stored === null && timeZone === null ? 0 : null;
     await objects.write([{ kind: "put", key: TIME_ZONE_KEY, body, revision }], { timeoutMs: TIMEOUT_MS });

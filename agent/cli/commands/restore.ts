@@ -197,6 +197,7 @@ function describeRest({ rest }: Partial<Loaded>): readonly string[] {
     rest.tokens.length === 0 ? "no access tokens" : `the access tokens ${rest.tokens.join(", ")}`;
   return [
     `Restored ${count(rest.objects, "object")}, ${count(rest.messages, "retained message")} and ${tokens}.`,
+    ...(rest.timeZone ? [`Restored the time zone ${rest.timeZone}.`] : []),
   ];
 }
 

@@ -99,6 +99,8 @@ export interface RestoredObjects {
   readonly objects: number;
   readonly messages: number;
   readonly tokens: readonly string[];
+  /** The backup's time zone, if it has replaced another. */
+  readonly timeZone?: string;
 }
 
 export interface LoadRequest {

@@ -91,6 +91,7 @@ export const RESTORED_OBJECTS = optional(
     objects: integer("The number of objects."),
     messages: integer("The number of retained messages."),
     tokens: list("The names of the access tokens. Only an admin can restore them.", text("")),
+    timeZone: optional(text("The backup's time zone, if it has replaced another.")),
   }),
 );
 const LOADED = json(

@@ -74,6 +74,21 @@ t.test(
 
     const wrong = await runTrivet(["config", "check", "--time-zone", "Europe/Berln"]);
     t.match(wrong, { code: 78, stderr: /such as Europe\/Berlin/ });
+
+    const rebuild = async (...args: string[]) => {
+      await agent.kill();
+      await rm(agent.directory, { recursive: true });
+      agent = start("Asia/Tokyo", ...args);
+      await untilNoonIs(agent, "21:00:00");
+      return trivet(["restore", backup, "--all", "--yes", "--data", agent.directory]);
+    };
+    t.match(await rebuild("--time-zone", "Asia/Tokyo"), { code: 0 });
+    t.same(await agent.rows(NOON), [["21:00:00"]], "a rebuild keeps the zone that the new box sets");
+    t.match(await rebuild(), { code: 0, stdout: /Restored the time zone Europe\/Berlin/ });
+    t.same(await agent.rows(NOON), [["14:00:00"]], "and otherwise brings back that of the backup");
+    await agent.kill();
+    agent = start("Asia/Tokyo");
+    await untilNoonIs(agent, "14:00:00");
   },
 );
 

@@ -6,11 +6,12 @@ import { readItems } from "../../store/backup/read-kept.ts";
 import type { ObjectKey, ObjectWrite } from "../../store/data/objects.ts";
 import { LINEAGE_KEY, type SavedItem, TOKEN_KIND } from "../../store/data/saved-objects.ts";
 import { noticeOf } from "../../store/data/stream.ts";
+import { TIME_ZONE, TIME_ZONE_KEY } from "../../store/data/time-zone.ts";
 import { retryConflict } from "../objects-service.ts";
 import type { ObjectsRequest, RestoredObjects } from "../sql-service.ts";
 import type { DataServices } from "./services.ts";
 
-/** Brings back a backup's objects, retained messages and tokens with ordinary writes, so it can be repeated. It deletes nothing. */
+/** Brings back a backup's objects, retained messages, tokens and time zone with ordinary writes, so it can be repeated. It deletes nothing. */
 
 const TIMEOUT = { timeoutMs: 60_000 } as const;
 const CURRENT = { level: "linearizable", ...TIMEOUT } as const;
@@ -30,7 +31,12 @@ export async function restoreObjects(parts: Parts, request: ObjectsRequest): Pro
   // The tokens come first, because a message is retained only while its publisher's token exists.
   const tokens = request.tokensPath === null ? [] : await restoreTokens(parts, request.tokensPath);
   const counts = { object: 0, message: 0, token: 0 };
+  let timeZone: string | undefined;
   const restore = async (item: SavedItem): Promise<void> => {
+    if (item.is === "object" && item.key.kind === TIME_ZONE_KEY.kind) {
+      timeZone = await restoreTimeZone(parts, item.body);
+      return;
+    }
     const isRestored =
       item.is === "message"
         ? await restoreMessage(parts, item)
@@ -41,7 +47,18 @@ export async function restoreObjects(parts: Parts, request: ObjectsRequest): Pro
   for await (const item of readItems(request.path))
     if (batch.push(item) === CONCURRENT_MAX) await Promise.all(batch.splice(0).map(restore));
   await Promise.all(batch.map(restore));
-  return { objects: counts.object, messages: counts.message, tokens };
+  return { objects: counts.object, messages: counts.message, tokens, ...(timeZone && { timeZone }) };
+}
+
+/** Resolves with the zone's name if that has changed the cluster's zone. */
+async function restoreTimeZone(parts: Parts, body: string): Promise<string | undefined> {
+  const saved = TIME_ZONE.decode(Buffer.from(body, "base64"));
+  const { object } = await parts.objects.get(TIME_ZONE_KEY, CURRENT);
+  const present = object && TIME_ZONE.decode(object.body);
+  if (present !== null && (!present.isProvisional || present.name === saved.name)) return undefined;
+  // The state machine follows no precondition on the zone's revision. It stays provisional, so that another restore can undo this one.
+  await put(parts, TIME_ZONE_KEY, TIME_ZONE.encode({ ...saved, isProvisional: true }), null);
+  return saved.name;
 }
 
 async function restoreObject(

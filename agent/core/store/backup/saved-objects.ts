@@ -1,5 +1,6 @@
 import { encodeObjectKey, UID_BYTES } from "../data/objects.ts";
 import { LINEAGE_KEY, type ObjectSources, type SavedItem, TOKEN_KIND } from "../data/saved-objects.ts";
+import { TIME_ZONE_KEY } from "../data/time-zone.ts";
 import type { SqlValue } from "../data/types.ts";
 import { type SqliteConnection, withReadOnly } from "../engine/sqlite-connection.ts";
 import { withFile, writeWhole } from "../engine/sync-files.ts";
@@ -23,7 +24,9 @@ const LIVE_OBJECTS = `(SELECT key, substr(value, ${UID_BYTES + 1}) AS body FROM 
 /** Adds them to a backup. If `isAlone`, the backup is for nothing else, and has the lineage even without a token. */
 export function addObjects(backup: SqliteConnection, sources: ObjectSources, isAlone: boolean): void {
   const { objectsPath, messagesPath, tokensPath, ownKinds } = sources;
-  withReadOnly(backup.wasm, objectsPath, (source) => saveObjects(backup, source, ownKinds));
+  // The zone is Trivet's own object, but what the tables' views and defaults compute depends on it.
+  const omitted = ownKinds.filter((kind) => kind !== TIME_ZONE_KEY.kind);
+  withReadOnly(backup.wasm, objectsPath, (source) => saveObjects(backup, source, omitted));
   withReadOnly(backup.wasm, messagesPath, (source) => {
     const from = hasTable(source, "_trivet_retained") ? "_trivet_retained" : "_trivet_messages";
     if (hasTable(source, from)) copy(backup, "_trivet_messages", source, from);

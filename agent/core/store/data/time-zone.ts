@@ -1,4 +1,4 @@
-import { checked, json, list, object, optional, text } from "../../../platform/encoding/codec.ts";
+import { bool, checked, json, list, object, optional, text } from "../../../platform/encoding/codec.ts";
 import type { ObjectKey } from "./objects.ts";
 
 /**
@@ -10,6 +10,8 @@ export interface TimeZone {
   readonly name: string;
   /** The zone that the site itself has chosen. The cluster returns to it when the fleet stops setting a zone. */
   readonly ownName?: string;
+  /** True while no setting has named a zone. A backup's zone replaces only such a one. */
+  readonly isProvisional?: boolean;
   /** The release of tzdata that the offsets are from, such as `2025c`. */
   readonly tzdata: string;
   /** The transitions in ascending order. Each has a Unix time and the offset east of UTC that applies from that time, both in seconds. */
@@ -25,7 +27,13 @@ const transition = checked<TimeZone["offsets"][number]>(
 
 /** The body of the object `TIME_ZONE_KEY`. Only agents write it. */
 export const TIME_ZONE = json(
-  object<TimeZone>({ name: text, ownName: optional(text), tzdata: text, offsets: list(transition) }),
+  object<TimeZone>({
+    name: text,
+    ownName: optional(text),
+    isProvisional: optional(bool),
+    tzdata: text,
+    offsets: list(transition),
+  }),
 );
 
 export const UTC: TimeZone = { name: "UTC", tzdata: "", offsets: [] };
