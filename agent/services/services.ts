@@ -20,6 +20,7 @@ import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 import type { DirectoryBackups } from "./backup/directory-backups.ts";
 import type { SiteBackups } from "./backup/site/site-backups.ts";
+import { UnsavedCopy } from "./backup/unsaved-copy.ts";
 import { addBoxMetrics } from "./box-metrics.ts";
 import { ClusterStream } from "./cluster-stream.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
@@ -110,6 +111,7 @@ export async function startServices(core: Core): Promise<void> {
   );
   await add("kubernetes cleanup", (context) => retireKubernetes(context, node));
   directoryBackups = await add("backup directory", (context) => writeBackups(onClusterTime(context), node));
+  await add("replaced data", (context) => new UnsavedCopy(context.scope, node.own.data.path));
   const { objects, stream } = core.cluster.datastore;
   await add("stream", (context) => new ClusterStream({ ...context, settings, stream, status: node.status }));
   // The site may get a repository at any time, from its fleet.

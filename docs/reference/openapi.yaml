@@ -1961,6 +1961,9 @@ paths:
                         type: array
                         items:
                           type: string
+                      timeZone:
+                        description: The backup's time zone, if it has replaced another.
+                        type: string
                     required:
                       - objects
                       - messages
@@ -3596,6 +3599,9 @@ components:
                   type: array
                   items:
                     type: string
+                timeZone:
+                  description: The backup's time zone, if it has replaced another.
+                  type: string
               required:
                 - objects
                 - messages
@@ -3899,6 +3905,7 @@ components:
         - writes-may-be-missing
         - a-backup-fails
         - a-backup-is-overdue
+        - replaced-data-is-not-saved
         - nothing-prunes-the-backups
         - a-restore-is-running
         - the-etcd-quota-is-exceeded

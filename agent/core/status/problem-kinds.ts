@@ -228,6 +228,12 @@ export const PROBLEM_KINDS = {
     deskRemedy:
       "Fix the cause. The site tries again by itself, or at once with `trivet --site SITE backup create`.",
   },
+  "replaced-data-is-not-saved": {
+    severity: "warning",
+    remedy: "Unless the restore is still running, run `trivet backup create --replaced FILE`.",
+    deskRemedy:
+      "Unless the restore is still running, run `trivet --site SITE backup create --replaced FILE`.",
+  },
   "nothing-prunes-the-backups": {
     severity: "warning",
     remedy: "At head office, run `sudo trivet backup prune --install` in the fleet's directory.",

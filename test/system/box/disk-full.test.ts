@@ -201,7 +201,7 @@ t.test("the database fills all three disks, and the user can recover", async (t)
   await fill(GENERATED);
   t.match(await trivet("backup", "create", "full.db"), { code: 0, stderr: /^$/ });
   t.ok((await stat(join(directory, "full.db"))).size > 2 * WATERMARK);
-  t.notMatch(await readFile(join(directory, "full.db"), "latin1"), /_trivet_(?!copy_\$objects)/);
+  t.notMatch(await readFile(join(directory, "full.db"), "latin1"), /_trivet_(?!objects)/);
   t.strictSame(await readdir(directory), ["full.db", "small.db"]);
   t.match(await runTrivet(["sql", "--api", first.url, "DELETE FROM photo WHERE id > 3"]), { code: 0 });
   await untilFreed();
