@@ -45,6 +45,7 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
   "cluster/life/old-cpu": { EMULATED: 1 },
   "cluster/life/startup": { CUT_STRIDE: 1 },
   "system/etcd/kubernetes": { API_SERVERS: 3, OBJECTS: 1_000, COMPACTION_S: 30 },
+  "system/hosts/server": { DAYS: 366 },
   "unit/placement/plan-properties": { RUNS: 100_000 },
   "unit/sim/sim": { SEEDS: 1_000 },
   "integration/store/restorable": { RUNS: 200 },
