@@ -40,6 +40,8 @@ nav:
       - Quick start: quick-start.md
       - Tutorial: tutorial.md
       - Requirements: requirements.md
+      - What has been tested: tested.md
+      - Comparison: comparison.md
   - Guides:
       - Run a site:
           - Install: install.md
