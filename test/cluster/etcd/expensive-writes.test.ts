@@ -79,8 +79,8 @@ t.test("however many expensive writes one client sends, another's write waits fo
   );
 
   await t.test("such SQL in which every statement is different", async (t) => {
-    // These floods can be told only from statements that have run at their normal speed.
-    for (const sell of Object.values(sales)) await sell();
+    // These floods can be told only from statements that have run at their normal speed. On a busy machine, one run may be slow.
+    for (let round = 0; round < 5; round++) for (const sell of Object.values(sales)) await sell();
     await flood(t, (agent, nth) => compute(agent, nth, `numbers${nth}`));
   });
 });
