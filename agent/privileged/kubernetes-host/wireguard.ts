@@ -24,7 +24,7 @@ import type { Supervisor } from "./supervisor.ts";
  */
 
 export const WIREGUARD_LINK = "trivet-wg";
-const CONFIGURATION = `${RUN_DIRECTORY}/wireguard.conf`;
+const KEY_FILE = `${RUN_DIRECTORY}/wireguard.key`;
 const TABLE = 84;
 /** kube-proxy and the CNI plugin for host ports use the three bits above this one. */
 const MARK = "0x1000";
@@ -67,11 +67,7 @@ export async function configureWireGuard(spec: BoxSpec): Promise<void> {
   // The box may demand that check on all its links. It must then use `TABLE` too.
   await writeFile(`/proc/sys/net/ipv4/conf/${WIREGUARD_LINK}/src_valid_mark`, "1");
 
-  // A peer's handshakes are refused while its clock is behind the time of an earlier one. Removing the peer makes WireGuard forget that time.
-  for (const box of others.filter(({ isStalled }) => isStalled))
-    await runTool("wg", ["set", WIREGUARD_LINK, "peer", publicKeyOf(spec, box), "remove"]);
-  await replaceFileAt(CONFIGURATION, describeLink(spec), 0o600);
-  await runTool("wg", ["syncconf", WIREGUARD_LINK, CONFIGURATION]);
+  await setKeyAndPeers(spec);
 
   // The agents test their tunnels between their bridges, also before the pods use them.
   const routes = [
@@ -139,19 +135,27 @@ async function hasRule(): Promise<boolean> {
   return (await runTool("ip", ["rule", "show", ...RULE.split(" ")])) !== "";
 }
 
-/** Returns the link's configuration in the format of wg(8). */
-function describeLink(spec: BoxSpec): string {
-  const peers = spec.others.flatMap((box) => [
-    "[Peer]",
-    `PublicKey = ${publicKeyOf(spec, box)}`,
-    `Endpoint = ${box.address}:${WIREGUARD_PORT}`,
-    `AllowedIPs = ${[podNetworkOf(spec.ranges, box.subnet), ...addressesOf(spec, box)]}`,
-    `PersistentKeepalive = ${KEEPALIVE_S}`,
-  ]);
-  const privateKey = privateKeyOf(spec, spec).toString("base64");
-  return ["[Interface]", `PrivateKey = ${privateKey}`, `ListenPort = ${WIREGUARD_PORT}`, ...peers, ""].join(
-    "\n",
-  );
+/** `wg syncconf` would do this in one step, but it makes wireguard-go open its socket again, and lose packets. */
+async function setKeyAndPeers(spec: BoxSpec): Promise<void> {
+  const show = async (field: string) =>
+    (await runTool("wg", ["show", WIREGUARD_LINK, field])).match(/\S+/g) ?? [];
+  const set = (...words: readonly string[]) => runTool("wg", ["set", WIREGUARD_LINK, ...words]);
+  const [ownKey] = await show("public-key");
+  if (ownKey !== publicKeyOf(spec, spec)) {
+    await replaceFileAt(KEY_FILE, privateKeyOf(spec, spec).toString("base64"), 0o600);
+    await set("private-key", KEY_FILE, "listen-port", `${WIREGUARD_PORT}`);
+  }
+  // A peer's handshakes are refused while its clock is behind the time of an earlier one. Removing the peer makes WireGuard forget that time.
+  const kept = spec.others.filter(({ isStalled }) => !isStalled).map((box) => publicKeyOf(spec, box));
+  for (const key of await show("peers")) if (!kept.includes(key)) await set("peer", key, "remove");
+  const peers = spec.others.flatMap((box) => {
+    const allowed = [podNetworkOf(spec.ranges, box.subnet), ...addressesOf(spec, box)];
+    const endpoint = `${box.address}:${WIREGUARD_PORT}`;
+    return `peer ${publicKeyOf(spec, box)} endpoint ${endpoint} allowed-ips ${allowed} persistent-keepalive ${KEEPALIVE_S}`.split(
+      " ",
+    );
+  });
+  if (peers.length > 0) await set(...peers);
 }
 
 function privateKeyOf({ secret }: BoxSpec, { name }: BoxPlace): Buffer {
