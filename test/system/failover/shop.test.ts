@@ -211,8 +211,9 @@ t.test("three boxes with Kubernetes", async (t) => {
       const pods = await scene.pods(one);
       return pods.every(({ isReady }) => isReady) && pods;
     });
-    const programs = () =>
-      Promise.all(boxes.map((box) => box.run(["pgrep", "-x", "kubelet|kube-apiserver|kube-proxy"])));
+    // A child of these programs has their name for a moment, and so has `kubelet --version`.
+    const oldest = "for name in kubelet kube-apiserver kube-proxy; do pgrep --oldest -x $name; done";
+    const programs = () => Promise.all(boxes.map((box) => box.run(["sh", "-ec", oldest])));
     const pids = await programs();
     let count = 0;
     const writes = new Load(async () => {

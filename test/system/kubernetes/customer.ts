@@ -45,9 +45,10 @@ export class Customer {
     const socket = await this.connect(host);
     const timer = setTimeout(() => socket.destroy(new Error(`${url}: no answer in time`)), timeoutMs);
     try {
-      const createConnection = () =>
-        protocol === "https:" ? connectTls({ ...tls, socket, host: hostname }) : socket;
-      const asked = request({ ...more, path: pathname + search, createConnection });
+      const secured = protocol === "https:" ? connectTls({ ...tls, socket, host: hostname }) : null;
+      // Node fails a request whose socket has unread bytes, even those of a handshake.
+      if (secured !== null) await once(secured, "secureConnect");
+      const asked = request({ ...more, path: pathname + search, createConnection: () => secured ?? socket });
       const [answer] = await once(asked.on("error", () => undefined).end(body), "response");
       const said = await text(answer);
       if (answer.statusCode >= 300) throw new Error(`${url}: ${answer.statusCode} ${said}`);
