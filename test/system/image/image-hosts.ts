@@ -1,8 +1,10 @@
 import { execFile } from "node:child_process";
+import { copyFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import type { Test } from "tap";
 import { newDirectory } from "../../harness/bundle.ts";
+import { pathOf } from "../../harness/programs.ts";
 import { type DebianHost, type DebianHosts, type HostSystem, mountNewDisk } from "../hosts/debian-hosts.ts";
 import type { Card } from "./card.ts";
 
@@ -13,8 +15,11 @@ export async function mountImage(t: Test, card: Card): Promise<HostSystem> {
   const [base, { offset, bytes }] = [newDirectory("root"), await card.partition("trivet_")];
   await run("mount", ["-o", `ro,loop,offset=${offset},sizelimit=${bytes}`, card.path, base]);
   t.teardown(() => run("umount", [base]));
-  const prepare: HostSystem["prepare"] = (root, directory) =>
-    mountNewDisk(join(directory, "data"), "8G", join(root, "data"));
+  const prepare: HostSystem["prepare"] = async (root, directory) => {
+    // These boxes share this machine's kernel, which may have no WireGuard.
+    await copyFile(pathOf("wireguard-go"), join(root, "usr/bin/wireguard-go"));
+    return mountNewDisk(join(directory, "data"), "8G", join(root, "data"));
+  };
   return { base, runsContainers: true, prepare };
 }
 
