@@ -141,21 +141,21 @@ async function setKeyAndPeers(spec: BoxSpec): Promise<void> {
     (await runTool("wg", ["show", WIREGUARD_LINK, field])).match(/\S+/g) ?? [];
   const set = (...words: readonly string[]) => runTool("wg", ["set", WIREGUARD_LINK, ...words]);
   const [ownKey] = await show("public-key");
-  if (ownKey !== publicKeyOf(spec, spec)) {
+  const [port] = await show("listen-port");
+  if (ownKey !== publicKeyOf(spec, spec) || Number(port) !== WIREGUARD_PORT) {
     await replaceFileAt(KEY_FILE, privateKeyOf(spec, spec).toString("base64"), 0o600);
     await set("private-key", KEY_FILE, "listen-port", `${WIREGUARD_PORT}`);
   }
   // A peer's handshakes are refused while its clock is behind the time of an earlier one. Removing the peer makes WireGuard forget that time.
   const kept = spec.others.filter(({ isStalled }) => !isStalled).map((box) => publicKeyOf(spec, box));
   for (const key of await show("peers")) if (!kept.includes(key)) await set("peer", key, "remove");
-  const peers = spec.others.flatMap((box) => {
-    const allowed = [podNetworkOf(spec.ranges, box.subnet), ...addressesOf(spec, box)];
-    const endpoint = `${box.address}:${WIREGUARD_PORT}`;
-    return `peer ${publicKeyOf(spec, box)} endpoint ${endpoint} allowed-ips ${allowed} persistent-keepalive ${KEEPALIVE_S}`.split(
-      " ",
-    );
-  });
-  if (peers.length > 0) await set(...peers);
+  const peers = spec.others.flatMap((box) => [
+    ["peer", publicKeyOf(spec, box)],
+    ["endpoint", `${box.address}:${WIREGUARD_PORT}`],
+    ["allowed-ips", [podNetworkOf(spec.ranges, box.subnet), ...addressesOf(spec, box)].join()],
+    ["persistent-keepalive", `${KEEPALIVE_S}`],
+  ]);
+  if (peers.length > 0) await set(...peers.flat());
 }
 
 function privateKeyOf({ secret }: BoxSpec, { name }: BoxPlace): Buffer {

@@ -137,7 +137,7 @@ export class SiteBackups implements Service, BackupStore {
         createProblem("a-restore-is-running", "backups", "A restore is about to replace the site's data."),
       ];
     if (this.#unsaved !== null && this.#isUploadWanted) {
-      const text = `The data that a restore has replaced is only on the boxes. ${this.#unsaved}`;
+      const text = `Cannot upload the data that a restore has replaced. ${this.#unsaved}`;
       return [createProblem("a-backup-is-overdue", "backups", text)];
     }
     if (this.hasRepository || settings.backupTo === null) return this.#schedule.problems;
