@@ -1,5 +1,6 @@
 import { t } from "tap";
 import { type Box, eventually, stepsOf } from "../kubernetes/shop.ts";
+import { OFFICE } from "../network/nat.ts";
 import { deployPostgres, untilReady, writePostgresImage } from "./postgres.ts";
 import { atSite, openScene } from "./scene.ts";
 
@@ -15,6 +16,8 @@ t.test("a box that is only cut off does not write beside its restored volume for
 
   await step("it is not removed while its kernel responds", async (t) => {
     const cuts = [0, 2].flatMap((other) => [[1, other] as const, [other, 1] as const]);
+    // A box that reaches the broker counts as running for minutes, which `cluster/remote/diverged` tests.
+    await two.run(["ip", "route", "delete", OFFICE]);
     await shop.network.setFaults({ cuts });
     await eventually("the removal is refused", () =>
       one.trivet("node", "remove", "shop-2").then(

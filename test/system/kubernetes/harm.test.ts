@@ -107,16 +107,14 @@ t.test("no workload takes its box down", async (t) => {
   /** Checks that no fence fires, no leader is lost and the till sells, while `attack` runs. */
   const withstand = async (t: Test, attack: () => Promise<unknown>): Promise<void> => {
     await eventually("the till sells", sell);
-    // A leader that a pod slows down may resign, which takes one term.
-    const resignations = (): number =>
-      shop.boxes.flatMap((box) => logOf(box, "trivet").match(/gives up leadership/g) ?? []).length;
-    const observe = async () => ({
-      terms: await Promise.all(
-        shop.boxes.map(async (box) => (await box.status()).raft.term - resignations()),
-      ),
+    const countInLogs = (line: RegExp): number =>
+      shop.boxes.flatMap((box) => logOf(box, "trivet").match(line) ?? []).length;
+    const observe = () => ({
+      // A leader that a pod slows down may resign, which takes one election.
+      elections: countInLogs(/role=candidate/g) - countInLogs(/gives up leadership/g),
       fences: shop.boxes.map((box) => logOf(box, "fence")),
     });
-    const before = await observe();
+    const before = observe();
     const startMs = performance.now();
     const sales = new Load(sell);
     await attack().finally(() => sales.stop());
@@ -132,7 +130,7 @@ t.test("no workload takes its box down", async (t) => {
       gapMs,
       `${sales.failures.length} of ${sales.tries.length} sales failed; the longest time without a sale`,
     );
-    t.strictSame(await observe(), before, "no leader has timed out, and no fence has fired");
+    t.strictSame(observe(), before, "no leader has timed out, and no fence has fired");
   };
   /** Runs `script` on every box for a minute. `measure` runs at the end of that minute. */
   const runEverywhere = async (
