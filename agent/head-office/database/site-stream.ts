@@ -64,6 +64,10 @@ export interface TableState {
   doubles?: number;
   /** What a person wants done with those rows, until that is done. */
   answer?: Answer | undefined;
+  /** The transactions that have marked rows of this table's parents, each by its first position. See `inherit-marks.ts`. */
+  toInherit?: number[] | undefined;
+  /** Those that the running round has taken from there. */
+  inheriting?: readonly number[] | undefined;
   /** True if a row has arrived without its insert since the last whole snapshot. */
   hasAdded?: boolean;
   /** Missing unless head office is waiting for large values. They are "unavailable" if the site's release cannot send them. */
@@ -74,8 +78,8 @@ export interface TableState {
   restoredAt: string | null;
   /** True from a change of the key until the end of its snapshot. The old rows may then not match the new ones. */
   hasNewKey: boolean;
-  /** The running snapshot: the id of its reset, and the number of rows so far. */
-  snapshot: { readonly since: number; rows: number } | null;
+  /** The running snapshot: the id of its reset, the number of rows so far, and the position of the transaction that has made it necessary. */
+  snapshot: { readonly since: number; rows: number; readonly transaction?: number } | null;
   /** The id of the first reset on this timeline for which no snapshot has arrived whole, or null. */
   firstReset: number | null;
   /** What has happened in the table's parents since its reset. Null once a snapshot has arrived whole. */
@@ -91,6 +95,11 @@ export interface TableState {
   loss?: string | undefined;
   /** Null unless the work on a message was interrupted. */
   bookmark: Bookmark | null;
+}
+
+/** True if the table's rows have yet to inherit their parents' marks. */
+export function awaitsMarks({ toInherit, inheriting }: TableState): boolean {
+  return (toInherit ?? inheriting) !== undefined;
 }
 
 /** Returns what the site's status says about a table, or null if all is well. */

@@ -37,6 +37,8 @@ export class WiredSite {
   header: Partial<Batch> = {};
   /** The shortest slice interrupts head office's work wherever that is possible. */
   sliceMs = 0;
+  /** A small number makes a transaction span several batches. */
+  batchMessagesMax = Number.POSITIVE_INFINITY;
   keys: Parameters<OfficeStore["replaceKey"]>[1] = { keyId: "first", replaced: [] };
   /** False makes this a site of a release that cannot send large values. */
   sendsValues = true;
@@ -123,7 +125,7 @@ export class WiredSite {
     this.#sent = this.#node.store.stream.revision;
   }
 
-  /** Sends the unsent messages, in one batch for each timeline. */
+  /** Sends the unsent messages, usually in one batch for each timeline. */
   async send(): Promise<void> {
     const tables = [...this.#node.store.schema.captured.keys()];
     const parts = this.sendsValues
@@ -140,7 +142,12 @@ export class WiredSite {
         .map(({ id, atMs, topic, payload }) => ({ id, at: atMs, topic, text: payload }));
       if (messages.length === 0 && next) continue;
       const usual = { previous: null, isPartial: false, backlog: next ? 1 : 0, keepPurged: [], parts };
-      await this.#store({ ...usual, ...this.header, timeline, ancestors, last, messages });
+      const batch = { ...usual, ...this.header, timeline, ancestors, last, messages };
+      while (messages.length > this.batchMessagesMax) {
+        const first = messages.splice(0, this.batchMessagesMax);
+        await this.#store({ ...batch, isPartial: true, last: first.at(-1)?.id ?? last, messages: first });
+      }
+      await this.#store(batch);
       this.#sent = last;
     }
   }

@@ -1,5 +1,6 @@
 import { type Test, t } from "tap";
 import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
+import type { Answer } from "../../../agent/head-office/database/rows/doubles.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { series } from "../../harness/fleet/company.ts";
 import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
@@ -59,6 +60,67 @@ const RETURNS = {
     ["INSERT INTO sale SELECT id + 10, cents, note FROM sale", RENAME, PURGE_OLD],
   ],
 } as Record<string, string[][]>;
+
+/** Three generations of tables. A child's key contains its parent's in the first family, but not in the others. */
+const FAMILIES = {
+  "nested keys": {
+    tables: ["bill", "item", "rebate"],
+    create: (action: string) => [
+      "CREATE TABLE bill (id INTEGER PRIMARY KEY, cents INT)",
+      `CREATE TABLE item (bill INT REFERENCES bill ${action}, n INT, cents INT, PRIMARY KEY (bill, n))`,
+      `CREATE TABLE rebate (bill INT, n INT, cents INT, PRIMARY KEY (bill, n), FOREIGN KEY (bill, n) REFERENCES item ${action})`,
+    ],
+    rows: ["i, i", "i, 1, 5", "i, 1, 2"],
+  },
+  "keys of their own": {
+    tables: ["tab", "dish", "extra"],
+    create: (action: string) => [
+      "CREATE TABLE tab (id INTEGER PRIMARY KEY, cents INT)",
+      `CREATE TABLE dish (id INTEGER PRIMARY KEY, tab INT REFERENCES tab ${action}, cents INT)`,
+      `CREATE TABLE extra (id INTEGER PRIMARY KEY, dish INT REFERENCES dish ${action}, cents INT)`,
+    ],
+    rows: ["i, i", "i, i, 5", "i, i, 2"],
+  },
+  "keys of bytes and of text in another case": {
+    tables: ["cart", "good", "perk"],
+    create: (action: string) => [
+      "CREATE TABLE cart (id TEXT COLLATE NOCASE PRIMARY KEY, cents INT)",
+      `CREATE TABLE good (id BINARY(16) PRIMARY KEY, cart TEXT REFERENCES cart ${action}, cents INT)`,
+      `CREATE TABLE perk (id INTEGER PRIMARY KEY, good BINARY(16) REFERENCES good ${action}, cents INT)`,
+    ],
+    rows: ["'a' || i, i", "unhex(printf('ff%04x', i)), 'A' || i, 5", "i, unhex(printf('ff%04x', i)), 2"],
+  },
+} as const;
+type Family = (typeof FAMILIES)[keyof typeof FAMILIES];
+const CASCADE = "ON DELETE CASCADE";
+
+/** Inserts the parents with the numbers `first` to `last`, and one child and one grandchild for each. `shift` is added to all keys. */
+function insertFamily({ tables, rows }: Family, first: number, last: number, shift = 0): string[] {
+  const numbers = `WITH RECURSIVE n(i) AS (SELECT ${first + shift} UNION ALL SELECT i + 1 FROM n WHERE i < ${last + shift})`;
+  const [parent, ...others] = rows;
+  // A parent's cents are its number, whatever its key.
+  const values = [`${parent} - ${shift}`, ...others];
+  return tables.map((table, nth) => `${numbers} INSERT INTO ${table} SELECT ${values[nth]} FROM n`);
+}
+
+/** Each way purges the rows that are there, and inserts the `copies`, in one transaction. */
+const RENUMBERINGS: Record<string, (tables: readonly string[], copies: string[]) => string[]> = {
+  "copied, then deleted": (tables, copies) => [
+    ...tables.map((table) => `CREATE TABLE old_${table} AS SELECT rowid AS id FROM ${table}`),
+    ...copies,
+    ...tables.toReversed().map((table) => `DELETE FROM ${table} WHERE rowid IN old_${table}`),
+  ],
+  "deleted, then copied": (tables, copies) => [
+    ...tables.toReversed().map((table) => `DELETE FROM ${table}`),
+    ...copies,
+  ],
+  "copied, then deleted by a cascade": ([parent], copies) => [
+    `CREATE TABLE old AS SELECT id FROM ${parent}`,
+    ...copies,
+    `DELETE FROM ${parent} WHERE id IN old`,
+  ],
+  "deleted by a cascade, then copied": ([parent], copies) => [`DELETE FROM ${parent}`, ...copies],
+};
 
 for (const [engine, database] of Object.entries(await openDatabases(t)))
   await t.test(engine, async (t) => {
@@ -150,6 +212,159 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       await shop.execute(...sell(8, 3), ...sell(9, 3), purge(9));
       await shop.execute(...sell(1, 4));
       t.strictSame(await state(), ["10 913", null]);
+    });
+
+    /** `state` resolves with head office's count and sum for each table, and with the number of rows that its problem names. */
+    const openFamily = async (t: Test, tables: readonly string[], create: readonly string[]) => {
+      const shop = await WiredSite.open(t, office, `${++sites}`, tables);
+      shop.header = { keepPurged: tables };
+      shop.sliceMs = 60_000;
+      await shop.execute(...create);
+      await shop.settle();
+      const state = async () => {
+        await shop.settle();
+        return Array.fromAsync(tables, async (table) => {
+          const [total] = await shop.rows(
+            `SELECT count(*), sum(cents) FROM ${table} WHERE site = '${shop.site}'`,
+          );
+          const problem = await shop.problemOf(table);
+          return problem ? `${total}, ${problem.replace(/^.* count (\d+) rows? .*/, "$1 marked")}` : total;
+        });
+      };
+      const answer = async (answer: Answer) => {
+        for (const table of tables) await office.requestCheck(shop.site, table, answer);
+      };
+      return { shop, state, answer };
+    };
+
+    for (const [keys, family] of Object.entries(FAMILIES)) {
+      const { tables, create } = family;
+      for (const [how, renumber] of Object.entries(RENUMBERINGS))
+        await t.test(`children with ${keys} are marked with their parents: ${how}`, async (t) => {
+          const { shop, state, answer } = await openFamily(
+            t,
+            tables,
+            create(how.includes("cascade") ? CASCADE : ""),
+          );
+          await shop.execute(...insertFamily(family, 1, 3));
+          // The first parent is purged for good, although its child resembles the others.
+          await shop.execute(...renumber(tables, insertFamily(family, 2, 3, 10)));
+          t.strictSame(await state(), ["5 11, 2 marked", "5 25, 2 marked", "5 10, 2 marked"]);
+          await answer("drop");
+          t.strictSame(await state(), ["3 6", "3 15", "3 6"]);
+        });
+
+      await t.test(`so are those with ${keys} in a transaction that spans batches and slices`, async (t) => {
+        const { shop, state, answer } = await openFamily(t, tables, create(CASCADE));
+        await shop.execute(...insertFamily(family, 1, 210));
+        await shop.settle();
+        shop.sliceMs = 0;
+        shop.batchMessagesMax = 100;
+        await shop.execute(
+          ...insertFamily(family, 3, 210, 1000),
+          `DELETE FROM ${tables[0]} WHERE rowid <= 210`,
+        );
+        t.strictSame(await state(), ["418 44307, 208 marked", "418 2090, 208 marked", "418 836, 208 marked"]);
+        await answer("drop");
+        t.strictSame(await state(), ["210 22155", "210 1050", "210 420"]);
+      });
+
+      await t.test(`so are those with ${keys} if a rebuild renumbers their parents`, async (t) => {
+        const { shop, state, answer } = await openFamily(t, tables, create(CASCADE));
+        await shop.execute(...insertFamily(family, 1, 3));
+        await shop.execute(
+          `DROP TABLE ${tables[0]}`,
+          ...create(CASCADE).slice(0, 1),
+          ...insertFamily(family, 1, 3, 10),
+        );
+        t.strictSame(await state(), ["6 12, 3 marked", "6 30, 3 marked", "6 12, 3 marked"]);
+        await answer("drop");
+        t.strictSame(await state(), ["3 6", "3 15", "3 6"]);
+      });
+
+      await t.test(
+        `a till raises no problem for children with ${keys}, also beside marked rows`,
+        async (t) => {
+          const { shop, state, answer } = await openFamily(t, tables, create(CASCADE));
+          const purge = (cents: number) => `DELETE FROM ${tables[0]} WHERE cents = ${cents}`;
+          await shop.execute(...insertFamily(family, 1, 3));
+          await shop.execute(...insertFamily(family, 4, 4), purge(1));
+          t.strictSame(await state(), ["4 10", "4 20", "4 8"]);
+          await shop.execute(purge(2), ...insertFamily(family, 2, 2, 10));
+          await shop.settle();
+          await shop.execute(...insertFamily(family, 5, 5), purge(3));
+          t.strictSame(await state(), ["6 17, 1 marked", "6 30, 1 marked", "6 12, 1 marked"]);
+          await answer("keep");
+          t.strictSame(await state(), ["6 17", "6 30", "6 12"]);
+        },
+      );
+    }
+
+    const tabs = FAMILIES["keys of their own"];
+
+    await t.test("a child that was purged before its parent's transaction is not marked", async (t) => {
+      const { shop, state } = await openFamily(t, tabs.tables, tabs.create(CASCADE));
+      await shop.execute(...insertFamily(tabs, 1, 2));
+      await shop.execute("DELETE FROM tab WHERE id = 1", ...insertFamily(tabs, 1, 1, 10));
+      await shop.execute("DELETE FROM dish WHERE id = 2");
+      await shop.execute("DELETE FROM tab WHERE id = 2", "INSERT INTO tab VALUES (12, 2)");
+      t.strictSame(await state(), ["4 6, 2 marked", "3 15, 1 marked", "3 6, 1 marked"]);
+    });
+
+    await t.test("children are marked if the new keys overlap the old ones", async (t) => {
+      const { shop, state, answer } = await openFamily(t, tabs.tables, tabs.create(CASCADE));
+      await shop.execute(...insertFamily(tabs, 1, 3));
+      await shop.execute("DELETE FROM tab", ...insertFamily(tabs, 1, 3, 1));
+      await shop.settle();
+      await answer("drop");
+      t.strictSame(await state(), ["3 6", "3 15", "3 6"]);
+    });
+
+    await t.test("children stay marked if their parent is dropped, and its key is reused", async (t) => {
+      const { shop, state } = await openFamily(t, tabs.tables, tabs.create(CASCADE));
+      await shop.execute(...insertFamily(tabs, 1, 1));
+      await shop.execute("DELETE FROM tab", ...insertFamily(tabs, 1, 1, 10));
+      await shop.answer("tab", "drop");
+      await shop.execute("INSERT INTO tab VALUES (1, 7)");
+      t.strictSame(await state(), ["2 8", "2 10, 1 marked", "2 4, 1 marked"]);
+    });
+
+    await t.test("children in their parent's own table are marked, at any depth", async (t) => {
+      const create = "CREATE TABLE refund (id INTEGER PRIMARY KEY, origin INT REFERENCES refund, cents INT)";
+      const { shop, state, answer } = await openFamily(t, ["refund"], [create]);
+      await shop.execute("INSERT INTO refund VALUES (4, NULL, 1), (3, 4, 2), (2, 3, 4), (1, 2, 8)");
+      await shop.execute(
+        "INSERT INTO refund SELECT id + 10, origin + 10, cents FROM refund",
+        "DELETE FROM refund WHERE id < 10",
+      );
+      t.strictSame(await state(), ["8 30, 4 marked"]);
+      await answer("drop");
+      t.strictSame(await state(), ["4 15"]);
+    });
+
+    await t.test("so are rows that refer to each other in a circle", async (t) => {
+      const create = `CREATE TABLE seat (tour INT, n INT, next INT, cents INT,
+        PRIMARY KEY (tour, n), FOREIGN KEY (tour, next) REFERENCES seat)`;
+      const { shop, state } = await openFamily(t, ["seat"], [create]);
+      await shop.execute("INSERT INTO seat VALUES (1, 1, 2, 1), (1, 2, 1, 2)");
+      await shop.execute("DELETE FROM seat", "INSERT INTO seat VALUES (2, 1, 2, 1), (2, 2, 1, 4)");
+      t.strictSame(await state(), ["4 8, 2 marked"]);
+    });
+
+    await t.test("children are marked if a person drops their parents between two slices", async (t) => {
+      const { shop, state } = await openFamily(t, tabs.tables, tabs.create(CASCADE));
+      await shop.execute(...insertFamily(tabs, 1, 2));
+      await shop.settle();
+      shop.sliceMs = 0;
+      shop.office = new (class extends OfficeStore {
+        override async store(...args: Parameters<OfficeStore["store"]>) {
+          if (await shop.problemOf("tab")) await office.requestCheck(shop.site, "tab", "drop");
+          return super.store(...args);
+        }
+      })(database, "shop", systemClock);
+      await shop.execute("DELETE FROM tab", ...insertFamily(tabs, 1, 2, 10));
+      await shop.settle();
+      t.strictSame(await state(), ["2 3", "4 20, 2 marked", "4 8, 2 marked"]);
     });
 
     await t.test("a NULL tells two sales apart, unless its column was added", async (t) => {

@@ -1,5 +1,5 @@
 import { PAGE_ROWS } from "../history.ts";
-import { unmarkDouble } from "../rows/doubles.ts";
+import { markedAt, unmarkDouble } from "../rows/doubles.ts";
 import type { FleetTable } from "../rows/fleet-table.ts";
 import type { OpenTables } from "../rows/open-tables.ts";
 import type { Source } from "../rows/source.ts";
@@ -71,7 +71,9 @@ function follow(
     if (!move?.to || row.changed >= move.before) continue;
     moved = { ...moved, shown: showing(moved, link.columns, move.to) };
     // Its parent is not the one that has its key now, so the row that resembles it is another one too.
-    if (source.isSure(link.parent)) moved = unmarkDouble(moved);
+    // That says nothing about a mark from the transaction that has purged it.
+    const isMarkedLater = (markedAt(row) ?? 0) > row.changed;
+    if (isMarkedLater && source.isSure(link.parent)) moved = unmarkDouble(moved);
     before = Math.max(before, move.before);
   }
   if (moved === row) return null;

@@ -37,6 +37,16 @@ export class Parents {
     return children.filter((child) => !parentsOf(child).some((parent) => isCertain(child, parent)));
   }
 
+  /** Resolves with a function that returns the rows which a join at head office matches to one of these `children`. */
+  async findJoined(children: readonly StoredRow[]): Promise<(child: StoredRow) => readonly StoredRow[]> {
+    const referring = children.filter((child) => !valuesIn(child, this.#link.columns).includes(null));
+    const sameOf = await this.#lookUp(referring, (sql) => sql);
+    // No index helps with another spelling, so only the rest is searched that way.
+    const rest = referring.filter((child) => !sameOf(child).some((parent) => this.joins(child, parent)));
+    const alikeOf = await this.#lookUp(rest, foldSql);
+    return (child) => [...sameOf(child), ...alikeOf(child)].filter((parent) => this.joins(child, parent));
+  }
+
   /** Resolves with a function that returns the rows which one of these `children` may mean, in another spelling. */
   async findAlike(children: readonly StoredRow[]): Promise<(child: StoredRow) => readonly StoredRow[]> {
     const parentsOf = await this.#lookUp(children, foldSql);

@@ -10,7 +10,7 @@ import type { RowVersion, StoredRow } from "./stored-row.ts";
  * possible *double*. That is a problem of the site until a person has said whether to keep such rows or to drop them.
  *
  * A migration may come between a row and its return, so only the columns that it has left alone are compared: see `isComparable`.
- * For a row that returns under another key, see `renumbered.ts`.
+ * For a row that returns under another key, see `renumbered.ts`. For its children, see `inherit-marks.ts`.
  */
 
 export const ANSWERS = ["keep", "drop"] as const;
@@ -22,8 +22,13 @@ export function isDouble({ events }: RowVersion): boolean {
   return events.some(([kind]) => kind === "double");
 }
 
-export function markDouble(row: StoredRow, position: number): StoredRow {
-  return isDouble(row) ? row : { ...row, events: [...row.events, ["double", position]] };
+/** Returns the position at which the transaction began that has made the row a possible double. */
+export function markedAt({ events }: RowVersion): number | undefined {
+  return events.find(([kind]) => kind === "double")?.[1];
+}
+
+export function markDouble(row: StoredRow, transaction: number): StoredRow {
+  return isDouble(row) ? row : { ...row, events: [...row.events, ["double", transaction]] };
 }
 
 export function unmarkDouble(row: StoredRow): StoredRow {

@@ -323,7 +323,7 @@ export class FleetTable {
     for (const row of rows) {
       const change =
         Number(!row.isDeleted && isDouble(row)) - Number(row.stored !== null && isDouble(row.stored));
-      if (change !== 0) this.#sourceOf(row).onDoubles(change);
+      if (change !== 0) this.#sourceOf(row).onDoubles(change, row);
       this.#sourceOf(row).onWritten(row);
     }
     await this.#transaction.queryEach(

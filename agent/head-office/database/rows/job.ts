@@ -18,6 +18,7 @@ const PASSES = [
   "doubt",
   "refit",
   "respell",
+  "inherit",
 ] as const;
 export type Pass = (typeof PASSES)[number];
 

@@ -103,7 +103,7 @@ export async function sweep(
   { since, mayBeRenumbered }: { readonly since: number; readonly mayBeRenumbered: boolean },
   job: Job,
 ): Promise<number> {
-  const { position, keepsPurged, history } = source;
+  const { position, transaction, keepsPurged, history } = source;
   const isMissing = `${IS_CURRENT} AND _changed NOT BETWEEN ${since} AND ${position}`;
   // If a restore has taken a row's key back, the row has arrived again under its earlier key.
   const hasArrivedAgain = ({ events }: RowVersion) =>
@@ -113,7 +113,7 @@ export async function sweep(
     count += 1;
     if (!keepsPurged || hasArrivedAgain(row)) return { ...row, isDeleted: true };
     const purged = { ...row, purgedAt: job.startedAt, changed: position };
-    return mayBeRenumbered ? markDouble(purged, position) : purged;
+    return mayBeRenumbered ? markDouble(purged, transaction) : purged;
   });
   return count;
 }

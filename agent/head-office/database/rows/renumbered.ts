@@ -102,7 +102,7 @@ async function markPair({ query }: Transaction, rows: Rows, last: Source, digest
   await useUp("insert", insert);
   if (arrived && isNewSale(next, former, arrived)) return true;
   await useUp("purge", purge);
-  if (!isDouble(former)) await rows.write([markDouble(former, last.position)]);
+  if (!isDouble(former)) await rows.write([markDouble(former, last.transaction)]);
   return true;
 }
 
@@ -110,12 +110,12 @@ async function markPair({ query }: Transaction, rows: Rows, last: Source, digest
 function isNewSale(source: Source, former: RowVersion, arrived: RowVersion): boolean {
   if (former.changed < arrived.born) return false;
   if (source.transaction <= former.born && isJustPurged(source, arrived)) return true;
-  // The lines of two invoices are often alike.
+  // The lines of two invoices are often alike. If the invoice is a copy, its lines inherit its mark.
   const differs = (column: string): boolean =>
     !isDeepStrictEqual(former.values.get(column), arrived.values.get(column));
   return source.relations
     .from(source.table)
-    .some(({ parent, columns }) => source.isSure(parent) && columns.some(differs));
+    .some(({ parent, columns }) => source.isKept(parent) && columns.some(differs));
 }
 
 function ownOf({ site, table, transaction }: Source): string {

@@ -177,7 +177,7 @@ export class RowSet {
     const isDropped = op === "insert" && source.since < source.position && row.changed < source.earliest;
     if (!isDropped || !source.keepsPurged || source.isPublished) return row;
     // The site has lost the row without a message, as with DROP TABLE.
-    this.#remove(source, Object.assign(row, markDouble(row, source.position)));
+    this.#remove(source, Object.assign(row, markDouble(row, source.transaction)));
     return undefined;
   }
 
@@ -198,7 +198,7 @@ export class RowSet {
     if (row.isExact) this.inserted.push([source, { ...row }]);
     else source.onAdded();
     for (const former of this.#holdersOf(row))
-      if (mayHaveReturned(source, former, row)) Object.assign(former, markDouble(former, source.position));
+      if (mayHaveReturned(source, former, row)) Object.assign(former, markDouble(former, source.transaction));
   }
 
   /** Returns the former rows that still show the key of `row`. */

@@ -4,8 +4,9 @@ import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import type { Batch } from "../../../services/fleet/private-message.ts";
 import { cascade } from "../keys/cascade.ts";
 import type { Spellings } from "../keys/spellings.ts";
-import type { SiteStream, SiteTransaction, TableState } from "../site-stream.ts";
+import { awaitsMarks, type SiteStream, type SiteTransaction, type TableState } from "../site-stream.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";
+import { markedAt } from "./doubles.ts";
 import { FleetTable } from "./fleet-table.ts";
 import { Job, type Pass } from "./job.ts";
 import { HELP, type OpenTables } from "./open-tables.ts";
@@ -13,7 +14,7 @@ import { bringBack, indexReferences, moveValues, settle, takeAway } from "./pass
 import { declaredFor, findDoubts, hasOpenForeignKey } from "./questions.ts";
 import { Layout, REFERENCES_MAX, type SiteSchema, withRedirects } from "./site-schema.ts";
 import type { Source } from "./source.ts";
-import type { Span } from "./stored-row.ts";
+import type { Span, StoredRow } from "./stored-row.ts";
 
 /** One site may create this many tables and columns. It may use any number of those that exist. */
 export const CREATED_MAX = { tables: 100, columns: 2_000 };
@@ -68,10 +69,12 @@ export class SiteWork {
       isRestoring: restoredAt !== null,
       knowsAllRows: state.followed?.wasComplete === true && !state.hasNewKey,
       hasNewKey: state.hasNewKey,
+      isKept: (other) => this.#keptTables.has(other),
       isSure: (other) => this.#keptTables.has(other) && !this.stream.stateOf(other).doubles,
       onWritten: (row) => this.spellings.note(state, row),
-      onDoubles(change) {
+      onDoubles: (change, row) => {
         state.doubles = (state.doubles ?? 0) + change;
+        if (change > 0) this.#noteMarked(state, row);
       },
       onAdded() {
         state.hasAdded = true;
@@ -133,7 +136,8 @@ export class SiteWork {
     }
     for (const state of this.stream.tables) {
       const { answer } = state;
-      if (answer === undefined) continue;
+      // Once a parent is dropped, its children could no longer inherit its mark.
+      if (answer === undefined || this.stream.tables.some(awaitsMarks)) continue;
       if (!(await this.run(state, "settle", (table, source, job) => settle(table, source, answer, job))))
         return false;
       if (!this.tables.isRefused(state)) Object.assign(state, { answer: undefined, doubles: 0 });
@@ -201,6 +205,17 @@ export class SiteWork {
         : before.dropped.has(after.columnOf(name));
     });
     stream.setSchema(state, next);
+  }
+
+  /** Has the children of a marked row looked at, once its transaction is whole. */
+  #noteMarked({ table }: TableState, row: StoredRow): void {
+    const transaction = markedAt(row);
+    for (const { child, unique } of this.stream.relations.to(table)) {
+      if (transaction === undefined || unique || !this.#keptTables.has(child)) continue;
+      const state = this.stream.stateOf(child);
+      state.toInherit ??= [];
+      if (!state.toInherit.includes(transaction)) state.toInherit.push(transaction);
+    }
   }
 
   /** Makes a column of the key show literals from now on, and so the foreign keys that refer to it. Snapshots change the earlier rows. */

@@ -33,12 +33,14 @@ export interface Source {
   readonly knowsAllRows: boolean;
   /** See `TableState.hasNewKey`. */
   readonly hasNewKey: boolean;
+  /** True if head office keeps that table's purged rows. */
+  readonly isKept: (table: string) => boolean;
   /** True if head office keeps that table's purged rows, and none of them may be a double. */
   readonly isSure: (table: string) => boolean;
   /** Called for each row that is written. */
   readonly onWritten: (row: StoredRow) => void;
-  /** Called with the change in the number of rows that are marked as doubles. */
-  readonly onDoubles: (change: number) => void;
+  /** Called with the change in the number of rows that are marked as doubles, and with the row that has caused it. */
+  readonly onDoubles: (change: number, row: StoredRow) => void;
   /** Called if a row has arrived without its insert. */
   readonly onAdded: () => void;
   /** Called if a snapshot message has added or corrected a row. */

@@ -9,6 +9,7 @@ import type { SiteEvent } from "../schema.ts";
 import type { SiteStream, TableState } from "../site-stream.ts";
 import { tableNameOf } from "./columns.ts";
 import { FleetTable } from "./fleet-table.ts";
+import { inheritMarks } from "./inherit-marks.ts";
 import { Job } from "./job.ts";
 import { exchangeValues } from "./large-values.ts";
 import { giveUp, HELP, type OpenTables } from "./open-tables.ts";
@@ -88,6 +89,8 @@ export class TableWriter {
       const isHeld = stream.enter(timeline)?.state.isHeld;
       const isWhole = !isHeld && !this.#behind.has(stream);
       if (!(await work.spellings.finish(work, isWhole))) this.#behind.add(stream);
+      const isReady = isWhole && !this.#behind.has(stream);
+      if (isReady && !(await inheritMarks(work))) this.#behind.add(stream);
       stream.wantedValues = await exchangeValues(work, backlog === 0 && !isPartial && !isHeld);
       for (const state of stream.tables) state.question = findQuestion(state, work.batch);
     }
@@ -183,7 +186,9 @@ export class TableWriter {
     Object.assign(state, {
       isStale: false,
       problem: null,
-      snapshot: exists ? { since: id, rows: 0 } : null,
+      snapshot: exists
+        ? { since: id, rows: 0, transaction: state.snapshot?.transaction ?? source.transaction }
+        : null,
     });
     work.spellings.distrust(state);
     state.firstReset ??= id;
@@ -215,7 +220,8 @@ export class TableWriter {
     const mayBeRenumbered = keepsPurged && state.hasAdded === true;
     const removed = await sweep(
       table,
-      { ...source, keepsPurged },
+      // The site has lost these rows with the reset, and their children too.
+      { ...source, keepsPurged, transaction: snapshot.transaction ?? source.transaction },
       { since: work.positionOf(since), mayBeRenumbered },
       job,
     );
