@@ -27,6 +27,7 @@ t.test("troubles of a box that nobody logs in to", async (t) => {
   const [one, two, spare] = shop.boxes as [Box, Box, Box];
   for (const box of [one, two]) box.boot();
   await one.untilHealthy(2);
+  await eventually("pods can be created", () => one.kubectl("get serviceaccount default"));
 
   const fileOf = (box: Box, name: string): string => join(box.directory, "lib", name);
   /** Runs a pod on `two`, and resolves with the file `/version` of its image. */
