@@ -90,6 +90,7 @@ nav:
       - Background:
           - Glossary: glossary.md
           - Architecture: architecture.md
+          - Head office's database: office-database.md
           - Performance: performance.md
       - The project:
           - README: source/README.md
