@@ -67,7 +67,11 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
       stdout: new RegExp(`${leader.name} +leader`),
     });
     const { stdout } = await runTrivet(["node", "list", "--json", "--api", leader.url]);
-    t.match(JSON.parse(stdout), [{ name: leader.name, isLeader: true, isUp: true, role: "voter" }, {}, {}]);
+    t.match(JSON.parse(stdout), [
+      { name: leader.name, isLeader: true, isUp: true, role: "voter" },
+      { isLeader: false },
+      { isLeader: false },
+    ]);
     const [follower] = cluster.agents.filter((each) => each !== leader);
     const asked = await runTrivet(["node", "list", "--json", "--api", follower?.url ?? ""]);
     const behind = (JSON.parse(asked.stdout) as { behind: number | null }[]).map((node) => node.behind);

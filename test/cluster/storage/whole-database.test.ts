@@ -86,11 +86,13 @@ t.test("the whole database can be backed up and restored", async (t) => {
   await t.test("loading SQL adds to the data atomically", async (t) => {
     const script = "BEGIN;\nCREATE TABLE more (a);\nINSERT INTO more VALUES (';');\nCOMMIT;\n";
     const added = await post(first, "/db/load", Buffer.from(script));
-    t.match(added, { status: 200, results: [{}, { rows_affected: 1 }] });
+    t.match(added, { status: 200, results: [{ error: undefined }, { rows_affected: 1 }] });
     const more = (): Promise<object> => first.query("SELECT a FROM more", "linearizable");
     t.match(await more(), { results: [{ values: [[";"]] }] });
     const again = Buffer.from(`INSERT INTO more VALUES (2); ${script}`);
-    t.match(await post(first, "/db/load", again), { results: [{}, { error: /already exists/ }] });
+    t.match(await post(first, "/db/load", again), {
+      results: [{ rows_affected: 1 }, { error: /already exists/ }],
+    });
     t.match(await more(), { results: [{ values: [[";"]] }] });
   });
 

@@ -142,7 +142,7 @@ t.test("objects.changes() reports its position immediately, and never splits an 
     },
   });
   t.strictSame(await seen, ["last"], "without from, it reports only new changes of the requested kind");
-  t.match(changes[0], { revision, events: [] });
+  t.strictSame(changes[0], { revision, events: [] });
   const first = await watchUntil(trio.get(0), "two", { from: 0, kind: "memo" });
   t.strictSame(first, ["one", "two"]);
 });
@@ -187,7 +187,7 @@ t.test("a watch from a revision that only its node has not reached waits for it"
   // The node reports its own revision, not the one that the client asked for.
   const { signal } = new AbortController();
   const reported = await objects.changes({ after: before, filter: {}, waitMs: 0, signal });
-  t.match(reported, { changes: [], revision: before });
+  t.strictSame(reported, { changes: [], revision: before });
   await t.rejects(objects.watchFrom({ from: revision, timeoutMs: 100 }), { code: /^(timeout|no-leader)$/ });
   const waiting = objects.watchFrom({ from: revision, timeoutMs });
   trio.network.heal();

@@ -138,7 +138,8 @@ t.test("objects can be written, listed, and watched across nodes without a gap",
   t.equal((await objects.get({ ...key, name: "b" }, READ)).object, null);
   t.match(await objects.list({ kind: "note", limit: 10, ...READ }), { objects: [key], isComplete: true });
   const behind = { after: { namespace: "", name: "a" }, namespace: "" };
-  t.match(await objects.list({ kind: "note", limit: 10, ...behind, ...READ }), { objects: [] });
+  const rest = await objects.list({ kind: "note", limit: 10, ...behind, ...READ });
+  t.strictSame(rest.objects, [], "nothing follows the only object");
 
   t.equal(await objects.watchFrom({ from, timeoutMs: DEADLINE_MS }), from);
   await t.rejects(objects.watchFrom({ from: from + 1_000_000, timeoutMs: DEADLINE_MS }), {

@@ -115,7 +115,10 @@ t.test("dropping a table on its own does not delete rows of other tables", async
     message: /rowid 1 in sale .*foreign key: till.*RENAME TO in one request/,
   };
   t.match(await send(["DROP TABLE till"]), [kept]);
-  t.match(await send(["DROP TABLE IF EXISTS main.[till]", "DROP TABLE new_till"]), [{}, kept]);
+  t.match(await send(["DROP TABLE IF EXISTS main.[till]", "DROP TABLE new_till"]), [
+    { code: "undone" },
+    kept,
+  ]);
   const oldWay = [
     "ALTER TABLE till RENAME TO old_till",
     ...["CREATE TABLE till (id INTEGER PRIMARY KEY, name TEXT)", "INSERT INTO till SELECT * FROM old_till"],
@@ -199,7 +202,11 @@ t.test("a PRAGMA that its request does not need is rejected, and nothing after i
     t.match(await send([lost, "DELETE FROM sale"]), [{ kind: "error" }, { code: "undone" }], lost);
     t.match(await send(["DELETE FROM sale", lost]), [{ code: "undone" }, { kind: "error" }], lost);
   }
-  t.match(await send(["BEGIN", "DELETE FROM sale", "ROLLBACK"]), [{ code: "transaction-control" }, {}, {}]);
+  t.match(await send(["BEGIN", "DELETE FROM sale", "ROLLBACK"]), [
+    { code: "transaction-control" },
+    { code: "undone" },
+    { code: "undone" },
+  ]);
   t.strictSame(await ask(t, COUNTS), [[2, 3]]);
   await requireDone(t, [ON, "PRAGMA defer_foreign_keys = OFF", "PRAGMA legacy_alter_table=0"]);
 });

@@ -24,6 +24,9 @@ import { objectsEntry, StoreNode } from "../../harness/store/store-node.ts";
 import { killWorker } from "./incidents.ts";
 import { getObject, listObjects, objectHistory, onObjectEvents } from "./read-objects.ts";
 
+/** The result of a command that puts no object. */
+const NO_UIDS = [{ kind: "objects", revision: Number, uids: [] }];
+
 function keyOf(name: string, namespace = "", kind = "role"): ObjectKey {
   return { kind, namespace, name };
 }
@@ -71,7 +74,7 @@ t.test("writes of objects", async (t) => {
     "apply() of a delete removes an object, and the next one with its name is a new object",
     async (t) => {
       const before = await getObject(node.store, keyOf("a"));
-      t.match(await write(node, remove(keyOf("a"))), [{ kind: "objects", uids: [] }]);
+      t.matchOnlyStrict(await write(node, remove(keyOf("a"))), NO_UIDS);
       t.equal(await read(node, keyOf("a")), null);
       const [made] = await write(node, put(keyOf("a"), "three"));
       t.not(made?.kind === "objects" && made.uids[0], before.object?.uid);
@@ -120,8 +123,8 @@ t.test("writes of objects", async (t) => {
   });
 
   t.test("apply() of a delete for a missing object changes nothing", async (t) => {
-    t.match(await write(node, remove(keyOf("nothing"))), [{ kind: "objects", uids: [] }]);
-    t.match(await write(node, remove(keyOf("nothing"), 0)), [{ kind: "objects", uids: [] }]);
+    t.matchOnlyStrict(await write(node, remove(keyOf("nothing"))), NO_UIDS);
+    t.matchOnlyStrict(await write(node, remove(keyOf("nothing"), 0)), NO_UIDS);
     const { events } = await objectHistory(node.store, node.store.applied.index - 2, {
       limit: 9,
       bytesMax: OBJECTS_READ_BYTES_MAX,
@@ -162,10 +165,9 @@ t.test("objects.list()", async (t) => {
     t.same(await list({ namespace: "" }), ["/z", true]);
     t.same(await list({ kind: "role\0n1" }), ["", true], "no other name matches the kind");
     t.same(await list({ kind: "none" }), ["", true]);
-    t.match(await listObjects(node.store, { kind: "none", limit: 1 }), {
-      revision: 7,
-      objects: [],
-    });
+    const none = await listObjects(node.store, { kind: "none", limit: 1 });
+    t.equal(none.revision, 7);
+    t.strictSame(none.objects, []);
   });
 
   t.test("returns multiple pages", async (t) => {
@@ -217,7 +219,9 @@ t.test("objects.history()", async (t) => {
     t.match(await history(0, 99, 0), { events: ["1 put a=1", "1 put b=1"], isComplete: false });
     t.match(await history(1, 99, EVENT_BYTES), { events: { length: 1 }, isComplete: false });
     t.match(await history(1, 99, 2 * EVENT_BYTES), { events: { length: 3 }, isComplete: true });
-    t.match(await history(3, 99, 0), { events: [], isComplete: true });
+    const last = await history(3, 99, 0);
+    t.strictSame(last.events, []);
+    t.equal(last.isComplete, true);
   });
 
   t.test("drops what a command compacts, but never that command's own changes", async (t) => {

@@ -152,7 +152,9 @@ t.test("a full disk: a refused batch does not count as written", async (t) => {
   const message = /^Creating a Raft log segment failed: disk full\. Nothing was written\./;
   await t.rejects(log.append(refused), { code: "log-full", message });
   await log.append({ entries: [], hardState: hardState(1, "a", 0) });
-  t.match((await reopen(directory)).recovered, { entries: [], hardState: hardState(1, "a", 0) });
+  const { recovered } = await reopen(directory);
+  t.strictSame(recovered.entries, []);
+  t.strictSame(recovered.hardState, hardState(1, "a", 0));
 });
 
 t.test("a failure to create a segment is reported as one error, without nesting", async (t) => {

@@ -210,7 +210,8 @@ t.test("nextRepair() swaps a node's new member for its old one once it has caugh
     { member: c, match: 5_000, isActive: false },
     { member: c2, match, isActive },
   ];
-  t.match(nextRepair({ ...members, peers: peersWith(4_900) }), { voters: [a, b, c2], learners: [] });
+  const swap = { kind: "change-members", why: String, voters: [a, b, c2], learners: [] };
+  t.matchOnlyStrict(nextRepair({ ...members, peers: peersWith(4_900) }), swap);
   t.equal(nextRepair({ ...members, peers: peersWith(100) }), null, "it is far behind");
   for (const [report, why] of [
     [{ ...reported, isBehind: true }, "its database is not there yet"],
@@ -230,7 +231,7 @@ t.test("nextRepair() swaps a node's new member for its old one once it has caugh
   t.equal(nextRepair({ ...members, peers: peersWith(5_000, false) }), null, "it does not respond");
   const young = { ...members, commitIndex: 500 };
   t.equal(nextRepair({ ...young, peers: peersWith(0) }), null, "it has not reported what it holds");
-  t.match(nextRepair({ ...young, peers: peersWith(1) }), { voters: [a, b, c2], learners: [] });
+  t.matchOnlyStrict(nextRepair({ ...young, peers: peersWith(1) }), swap);
   t.equal(nextRepair({ ...members, peers: null }), null, "this node does not lead");
   const other = memberIdOf("d".repeat(32), "00000001");
   const peers = [{ member: other, match: 5_000, isActive: true }];

@@ -101,7 +101,7 @@ t.test("UPTIME_HISTORY tolerates any file content", async (t) => {
   };
   await t.resolves(fc.assert(fc.property(fc.oneof(fc.string(), fc.json()), isSafe)));
   t.equal(read('{"runMs":-1,"isRunning":true,"days":[]}'), null);
-  t.match(read('{"runMs":1,"isRunning":true,"days":[null,{"day":0}]}'), { days: [] });
+  t.strictSame(read('{"runMs":1,"isRunning":true,"days":[null,{"day":0}]}')?.days, []);
 });
 
 t.test("LostLinks counts when this node was cut off, but not when others went down", async (t) => {

@@ -1,6 +1,6 @@
 import t from "tap";
 import { Conversation, ledByFirst } from "./conversation.ts";
-import { bootstrapDisk } from "./disk.ts";
+import { bootstrapDisk, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";
 
 t.test("swaps a voter through a joint configuration, which the leader leaves by itself", async (t) => {
@@ -45,10 +45,8 @@ t.test("swaps a voter through a joint configuration, which the leader leaves by 
   `);
   // The removed member learns of its removal, and receives nothing after that.
   conversation.run(3000);
-  t.match(conversation.raft("c"), {
-    commitIndex: 4,
-    configuration: { voters: ["a", "b", "d"], outgoing: [] },
-  });
+  t.equal(conversation.raft("c").commitIndex, 4);
+  t.strictSame(conversation.raft("c").configuration, votersOnly(["a", "b", "d"]));
   t.notOk(conversation.raft("c").isVoter);
   conversation.takeTranscript();
   conversation.propose("a", "x");
@@ -207,10 +205,8 @@ for (const [who, ...out] of [
     t.match(conversation.raft("a"), { commitIndex: 2, lastIndex: 4 });
     conversation.cutOff(out[0]);
     conversation.run(200);
-    t.match(conversation.raft("a"), {
-      commitIndex: 5,
-      configuration: { voters: ["a", "d", "e"], outgoing: [] },
-    });
+    t.equal(conversation.raft("a").commitIndex, 5);
+    t.strictSame(conversation.raft("a").configuration, votersOnly(["a", "d", "e"]));
   });
 }
 
@@ -362,13 +358,11 @@ t.test(
     );
     conversation.heal();
     conversation.elect("d");
-    t.match(conversation.raft("d"), {
-      role: "leader",
-      configuration: { voters: ["a", "d", "e"], outgoing: [] },
-    });
+    t.equal(conversation.raft("d").role, "leader");
+    t.strictSame(conversation.raft("d").configuration, votersOnly(["a", "d", "e"]));
     conversation.restart("a");
     conversation.run(200);
-    t.match(conversation.raft("a").configuration, { voters: ["a", "d", "e"], outgoing: [] });
+    t.strictSame(conversation.raft("a").configuration, votersOnly(["a", "d", "e"]));
   },
 );
 
@@ -429,7 +423,8 @@ t.test(
       members: { x: { entries, hardState }, a: { entries: [...entries, last], hardState } },
     });
     conversation.run(5000);
-    t.match(conversation.raft("x"), { role: "leader", configuration: { voters: ["x"], outgoing: [] } });
+    t.equal(conversation.raft("x").role, "leader");
+    t.strictSame(conversation.raft("x").configuration, votersOnly(["x"]));
     t.match(conversation.raft("a"), { role: "follower", isVoter: false });
   },
 );
@@ -468,7 +463,8 @@ t.test("a learner that becomes a voter keeps its progress", async (t) => {
   conversation.change("a", ["a"], ["b"]);
   conversation.run(200);
   conversation.change("a", ["a", "b"]);
-  t.match(conversation.raft("a"), { commitIndex: 5, configuration: { voters: ["a", "b"], outgoing: [] } });
+  t.equal(conversation.raft("a").commitIndex, 5);
+  t.strictSame(conversation.raft("a").configuration, votersOnly(["a", "b"]));
   conversation.run(100);
   t.equal(conversation.raft("b").commitIndex, 5);
 });

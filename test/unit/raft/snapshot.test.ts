@@ -132,11 +132,8 @@ t.test("a snapshot that replaces a conflicting log also replaces its configurati
   t.ok(conversation.restore("c", snapshot));
   t.match(conversation.raft("c"), { term: 4, role: "follower", leader: null, lastIndex: 7, commitIndex: 7 });
   t.same(conversation.raft("c").configuration, abc);
-  t.match(conversation.disk("c"), {
-    base: { index: 7, term: 4 },
-    entries: [],
-    hardState: { term: 4, commit: 7 },
-  });
+  t.match(conversation.disk("c"), { base: { index: 7, term: 4 }, hardState: { term: 4, commit: 7 } });
+  t.strictSame(conversation.disk("c").entries, []);
 });
 
 t.test("a repeated or older snapshot changes nothing", async (t) => {
@@ -295,12 +292,8 @@ t.test(
     const disk = { ...conversation.disk("a") };
     delete disk.store;
     const other = new Conversation({ members: { a: disk, b: conversation.disk("b") } });
-    t.match(other.raft("a"), {
-      isVoter: false,
-      configuration: { voters: [] },
-      lastIndex: 4,
-      applicableIndex: 4,
-    });
+    t.match(other.raft("a"), { isVoter: false, lastIndex: 4, applicableIndex: 4 });
+    t.strictSame(other.raft("a").configuration.voters, []);
     other.run(5000);
     t.equal(other.raft("b").role, "leader", "b is elected with a's vote");
     t.notOk(

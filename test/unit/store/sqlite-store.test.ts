@@ -310,7 +310,8 @@ t.test("positions", async (t) => {
       entry(2, ["CREATE TABLE t (a)"]),
       { index: 3, term: 4, command: null },
     ]);
-    t.match(results, [[], [{ kind: "changed" }], []]);
+    const kinds = results.map((result) => result.map(({ kind }) => kind));
+    t.strictSame(kinds, [[], ["changed"], []]);
     t.same(node.store.applied, { index: 3, term: 4 });
     t.same(await applyAll(node.store, []), []);
   });
