@@ -68,7 +68,7 @@ export interface TableState {
   toInherit?: number[] | undefined;
   /** Those that the running round has taken from there. */
   inheriting?: readonly number[] | undefined;
-  /** True if a row has arrived without its insert since the last whole snapshot. */
+  /** True if `Source.onAdded` was called since the last whole snapshot. */
   hasAdded?: boolean;
   /** Missing unless head office is waiting for large values. They are "unavailable" if the site's release cannot send them. */
   values?: "wanted" | "unavailable" | undefined;

@@ -197,6 +197,12 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       t.strictSame(await state(), ["5 710", "head office may count 1 row of sale twice"]);
     });
 
+    await t.test("a row that an UPDATE OR REPLACE removes is deleted, not purged", async (t) => {
+      const { shop, state } = await open(t);
+      await shop.execute("UPDATE OR REPLACE sale SET id = 1 WHERE id = 2");
+      t.strictSame(await state(), ["2 600", null]);
+    });
+
     await t.test("a till that sells and purges raises no problem", async (t) => {
       const { shop, state } = await open(t);
       const sell = (id: number, cents: number) => [
@@ -441,7 +447,10 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         ...refill("*"),
       );
       await shop.execute("DELETE FROM sale WHERE id = 1");
-      t.strictSame(await state(), ["2 600", "head office cannot tell some rows of sale apart"]);
+      const lost = ["2 600", "head office cannot tell some rows of sale apart"];
+      t.strictSame(await state(), lost);
+      await shop.execute(ADD, "ALTER TABLE sale RENAME x TO y");
+      t.strictSame(await state(), lost, "no snapshot brings the row back");
     });
 
     await t.test(

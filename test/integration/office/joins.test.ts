@@ -69,6 +69,26 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       t.strictSame(await pairsOf(shop), ["1 1 1"]);
     });
 
+    await t.test(
+      "lines that cannot follow their invoice, because a row is refused, are a problem",
+      async (t) => {
+        const shop = await open(t, usual);
+        await sell(shop, 1, 100);
+        await shop.execute("DELETE FROM invoice");
+        await shop.settle();
+        await shop.rows(`CREATE UNIQUE INDEX once ON invoiceline (price) WHERE site = '${shop.site}'`);
+        shop.sliceMs = 60_000;
+        await shop.execute("INSERT INTO invoice VALUES (1, 1)", "INSERT INTO invoiceline VALUES (5, 1, 100)");
+        await shop.settle();
+        await shop.execute("DELETE FROM invoiceline");
+        await shop.rows("DROP INDEX once");
+        await shop.execute("ALTER TABLE invoiceline RENAME price TO cents");
+        await shop.settle();
+        t.match(await shop.problemOf("invoiceline"), "has refused a row", "no snapshot has the purged line");
+        t.match(await shop.problemOf("invoice"), "joins to invoice may be wrong");
+      },
+    );
+
     await t.test("a purged line follows its invoice to a new key", async (t) => {
       const shop = await open(t, usual);
       await sell(shop, 1, 100);

@@ -557,6 +557,16 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       );
     });
 
+    await t.test("the end of a slice does not split a sale's transaction", async (t) => {
+      await siteOf("split")("split", [reset("id", "cents")]);
+      const sales = [1, 2, 3, 4].map((id) => put("insert", id, 5));
+      const { messages, ...rest } = changesOf("split", 2, sales);
+      const inPairs = messages.map((message, nth) => ({ ...message, at: Math.floor(nth / 2) }));
+      const batch = { ...USUAL, ...rest, messages: inPairs };
+      await store.store([{ site: "split", keys: FIRST_KEY, batch }], 0);
+      t.strictSame(await rows("SELECT id FROM split ORDER BY id"), ["1", "2"]);
+    });
+
     await t.test("a change to all of a site's rows goes on over several slices", async (t) => {
       const many = Array.from({ length: 4_500 }, (_, id) => put("insert", id, 1));
       const added = { op: "add column", column: { name: "vat", type: "INT" }, value: 2 };

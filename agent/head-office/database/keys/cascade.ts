@@ -35,6 +35,7 @@ export async function cascade(work: Work): Promise<boolean> {
     for (const [depth, child] of stream.relations.tables.entries()) {
       const places = found.flatMap((each) => (each.child === child.table ? [each.place] : []));
       if (places.length === 0) continue;
+      parent.isAmbiguous ||= tables.isRefused(child);
       // Primary keys that refer to each other in a circle could pass a move around for ever.
       const isBelow = depth > stream.relations.tables.indexOf(parent);
       await work.withTable(child, async (table, source) => {

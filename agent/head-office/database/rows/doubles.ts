@@ -2,12 +2,18 @@ import { isDeepStrictEqual } from "node:util";
 import { foldKey } from "../keys/collations.ts";
 import { shownIn } from "../keys/substitutes.ts";
 import type { Source } from "./source.ts";
-import type { RowVersion, StoredRow } from "./stored-row.ts";
+import { isWithin, type RowEvent, type RowVersion, type Span, type StoredRow } from "./stored-row.ts";
 
 /**
  * A row that arrives may be a new one, or the return of one that head office keeps as purged or gone. If it returns unchanged within the
  * transaction that has deleted it, it was never purged. In any other doubtful case both rows count, and the earlier one is marked as a
  * possible *double*. That is a problem of the site until a person has said whether to keep such rows or to drop them.
+ *
+ * A restore may undo the return. The earlier row is then current again, and the later one, which is gone, is the double. These events keep track:
+ *
+ * - "double" is the mark. Its position is that of the transaction that has caused it.
+ * - "original" replaces the mark while a restore has made the row current again.
+ * - "copy" is on the later row. Its position is the birth of the earliest row that it may be a copy of.
  *
  * A migration may come between a row and its return, so only the columns that it has left alone are compared: see `isComparable`.
  * For a row that returns under another key, see `renumbered.ts`. For its children, see `inherit-marks.ts`.
@@ -23,8 +29,12 @@ export function isDouble({ events }: RowVersion): boolean {
 }
 
 /** Returns the position at which the transaction began that has made the row a possible double. */
-export function markedAt({ events }: RowVersion): number | undefined {
-  return events.find(([kind]) => kind === "double")?.[1];
+export function markedAt(row: RowVersion): number | undefined {
+  return positionOf(row, "double");
+}
+
+function positionOf({ events }: RowVersion, wanted: RowEvent[0]): number | undefined {
+  return events.find(([kind]) => kind === wanted)?.[1];
 }
 
 export function markDouble(row: StoredRow, transaction: number): StoredRow {
@@ -33,6 +43,33 @@ export function markDouble(row: StoredRow, transaction: number): StoredRow {
 
 export function unmarkDouble(row: StoredRow): StoredRow {
   return { ...row, events: row.events.filter(([kind]) => kind !== "double") };
+}
+
+/** Notes that the `arrived` row may be the return of the `former` one. */
+export function noteCopy(arrived: StoredRow, former: RowVersion): StoredRow {
+  if (positionOf(arrived, "copy") !== undefined) return arrived;
+  return { ...arrived, events: [...arrived.events, ["copy", positionOf(former, "copy") ?? former.born]] };
+}
+
+/** True if the row may be a copy of one that was born within `history`. */
+export function hasOriginalWithin(history: readonly Span[], row: RowVersion): boolean {
+  const born = positionOf(row, "copy");
+  return born !== undefined && isWithin(history, born);
+}
+
+/** Call this for a marked row that a restore has made current again. */
+export function suspendMark(row: StoredRow): StoredRow {
+  const events = row.events
+    .filter(([kind]) => kind !== "original")
+    .map(([kind, position]): RowEvent => [kind === "double" ? "original" : kind, position]);
+  return { ...row, events };
+}
+
+/** Call this for a row that a restore has left purged. It is marked again if the cause of its earlier mark is within `history`. */
+export function resumeMark(history: readonly Span[], row: StoredRow): StoredRow {
+  const transaction = positionOf(row, "original");
+  if (transaction === undefined || !isWithin(history, transaction)) return row;
+  return markDouble({ ...row, events: row.events.filter(([kind]) => kind !== "original") }, transaction);
 }
 
 /** True if the site has `sent` the values that it last had for the row. */

@@ -9,6 +9,7 @@ import { isCurrent, type StoredRow } from "./stored-row.ts";
 /**
  * A child's own values cannot show that it was copied with its parent: its foreign key has changed, and the lines of two invoices are often
  * alike. So in a transaction that has marked parents as doubles, a child that is purged with its parent is marked exactly if that parent is.
+ * Likewise, a gone child is marked with its gone parent.
  *
  * Parents and children arrive in any order, so this waits until the transaction is whole. It then takes one *round* over each child table.
  * The marks of a round cause the next one, for the grandchildren.
@@ -26,9 +27,9 @@ export async function inheritMarks(work: SiteWork): Promise<boolean> {
     }
     const transactions = state.inheriting ?? [];
     const first = transactions.reduce((one, other) => Math.min(one, other));
-    const isPurgedSince = `purged_at IS NOT NULL AND gone_at IS NULL AND _changed >= ${first}`;
+    const mayInherit = `gone_at IS NOT NULL OR (purged_at IS NOT NULL AND _changed >= ${first})`;
     const isDone = await work.run(state, "inherit", (table, source, job) =>
-      table.visit(job, "inherit", source, isPurgedSince, (rows) =>
+      table.visit(job, "inherit", source, mayInherit, (rows) =>
         followParents(work, table, source, rows, transactions),
       ),
     );
@@ -59,6 +60,11 @@ async function followParents(
   const follow = (child: StoredRow): StoredRow | null => {
     const parents = finders.flatMap((find) => find(child)).filter((parent) => !isCurrent(parent));
     const marks = parents.flatMap((parent) => markedAt(parent) ?? []);
+    if (child.goneAt !== null) {
+      const gone = parents.filter(({ goneAt }) => goneAt !== null).map(markedAt);
+      const transaction = transactions.find((each) => gone.includes(each));
+      return transaction === undefined || isDouble(child) ? null : markDouble(child, transaction);
+    }
     const inherited = marks.find((transaction) => transaction <= child.changed);
     if (!isDouble(child)) return inherited === undefined ? null : markDouble(child, inherited);
     // Of several children that are alike, `markPairs` may have taken one whose parent is purged for good.

@@ -7,14 +7,14 @@ import {
 } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { holds } from "./columns.ts";
-import { type Answer, IS_DOUBLE, markDouble, unmarkDouble } from "./doubles.ts";
+import { type Answer, hasOriginalWithin, IS_DOUBLE, markDouble, unmarkDouble } from "./doubles.ts";
 import { type FleetTable, IS_CURRENT } from "./fleet-table.ts";
 import type { Job } from "./job.ts";
 import { omittedSize } from "./omitted.ts";
 import { isRichType } from "./rich-types.ts";
 import { followEvents } from "./row-set.ts";
 import type { Source } from "./source.ts";
-import { isCurrent, isWithin, type RowVersion } from "./stored-row.ts";
+import { isCurrent, isWithin, type RowVersion, type StoredRow } from "./stored-row.ts";
 
 /** The work that goes through all rows of one site in a table. A function that takes a `Job` may be interrupted. */
 
@@ -138,20 +138,24 @@ export async function removeRekeyed(
 
 /**
  * Call this after the snapshot of a restore that has added rows. One that is gone since `restoredAt`, and whose insert head office has never
- * seen, may be among them under another key. If the key's columns have changed, `removeRekeyed` has decided for the rows that have them all.
+ * seen, may be among them under another key. So may one that was a copy of an earlier row. If the key's columns have changed, `removeRekeyed` has decided for the rows that have them all.
  */
 export function doubtGone(table: FleetTable, source: Source, restoredAt: string, job: Job): Promise<void> {
-  const { hasNewKey, layout, position } = source;
-  return table.rewrite(job, "doubt", source, `_exact = 0 AND gone_at >= '${restoredAt}'`, (row) =>
-    hasNewKey && layout.key.every((column) => row.values.has(column)) ? null : markDouble(row, position),
+  const { hasNewKey, layout, position, history } = source;
+  const mayBeDouble = (row: StoredRow): boolean =>
+    row.isExact
+      ? hasOriginalWithin(history, row)
+      : !hasNewKey || !layout.key.every((column) => row.values.has(column));
+  return table.rewrite(job, "doubt", source, `gone_at >= '${restoredAt}'`, (row) =>
+    mayBeDouble(row) ? markDouble(row, position) : null,
   );
 }
 
-/** Does what a person wants with the rows that are marked as doubles. A row that a restore has made current again always stays. */
+/** Does what a person wants with the rows that are marked as doubles. */
 export function settle(table: FleetTable, source: Source, answer: Answer, job: Job): Promise<void> {
   return table.rewrite(job, "settle", source, IS_DOUBLE, (row) => ({
     ...unmarkDouble(row),
-    isDeleted: answer === "drop" && !isCurrent(row),
+    isDeleted: answer === "drop",
   }));
 }
 

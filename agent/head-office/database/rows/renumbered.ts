@@ -2,7 +2,7 @@ import { hash } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { Cells, Transaction } from "../database.ts";
-import { isComparable, isDouble, isJustPurged, markDouble, type Sourced } from "./doubles.ts";
+import { isComparable, isDouble, isJustPurged, markDouble, noteCopy, type Sourced } from "./doubles.ts";
 import type { RowPlace } from "./job.ts";
 import type { Source } from "./source.ts";
 import type { RowVersion, StoredRow } from "./stored-row.ts";
@@ -102,7 +102,8 @@ async function markPair({ query }: Transaction, rows: Rows, last: Source, digest
   await useUp("insert", insert);
   if (arrived && isNewSale(next, former, arrived)) return true;
   await useUp("purge", purge);
-  if (!isDouble(former)) await rows.write([markDouble(former, last.transaction)]);
+  const copies = arrived ? [noteCopy(arrived, former)] : [];
+  await rows.write(isDouble(former) ? copies : [markDouble(former, last.transaction), ...copies]);
   return true;
 }
 

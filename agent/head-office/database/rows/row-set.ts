@@ -3,11 +3,16 @@ import type { PlainValue, RowChange } from "../../../core/store/data/row-change.
 import type { RowKey } from "../keys/row-key.ts";
 import { checkUnique, displace, displaceOrphans, moveChildren, shownIn } from "../keys/substitutes.ts";
 import {
+  isDouble,
   isJustPurged,
   isUnchanged,
   markDouble,
+  markedAt,
   mayHaveReturned,
+  noteCopy,
+  resumeMark,
   type Sourced,
+  suspendMark,
   unmarkDouble,
 } from "./doubles.ts";
 import type { Source } from "./source.ts";
@@ -15,6 +20,7 @@ import {
   type Content,
   isCurrent,
   isWithin,
+  MARKS,
   type RowEvent,
   type RowVersion,
   type Span,
@@ -36,7 +42,7 @@ function eventsOf({ events, purgedAt, changed }: StoredRow, history: readonly Sp
   const all: readonly RowEvent[] =
     purgedAt === null ? events : [...events.filter((event) => !isShown(event)), ["purged", changed]];
   const weightOf = ([kind, position]: RowEvent): number =>
-    Number(kind === "double" || isWithin(history, position));
+    Number(MARKS.some((mark) => mark === kind) || isWithin(history, position));
   return all
     .toSorted((one, other) => weightOf(one) - weightOf(other) || one[1] - other[1])
     .slice(-EVENTS_MAX);
@@ -51,7 +57,8 @@ export function followEvents(row: StoredRow, history: readonly Span[], now: stri
     return { ...row, goneAt: row.goneAt ?? now };
   const purge = positionOf("purged");
   const purgedAt = purge === undefined ? null : (row.purgedAt ?? now);
-  return { ...row, events, goneAt: null, purgedAt, changed: purge ?? row.changed };
+  const followed = { ...row, events, goneAt: null, purgedAt, changed: purge ?? row.changed };
+  return purge === undefined ? followed : resumeMark(history, followed);
 }
 
 /** Returns a row that has no key and no values yet. */
@@ -103,7 +110,7 @@ export class RowSet {
   delete(source: Source, key: RowKey): void {
     const found = this.#find(source, key);
     // The row is here under its earlier key, and the end of the snapshot will delete it.
-    if (found.length === 0 && source.hasNewKey && source.keepsPurged) source.onConfused();
+    if (found.length === 0 && source.hasNewKey && source.keepsPurged) source.onLost();
     for (const row of found) this.#remove(source, row);
   }
 
@@ -126,9 +133,10 @@ export class RowSet {
     const values = kept.length > 0 ? new Map([...kept, ...sent]) : sent;
     if (op === "snapshot" && !isDeepStrictEqual(found?.values, values)) source.onRepaired();
     const row = found ?? createRow(source, op === "insert");
-    // A site has only one row with a key. Here a second one is the loser of a REPLACE, or one whose deletion a restore has taken back.
+    // A site has only one row with a key. A second one is the loser of a REPLACE, unless a running snapshot has yet to remove it.
+    const keepsPurged = source.keepsPurged && (key === newKey || source.since < position);
     for (const other of new Set([from, to].flatMap((each) => this.#current(source, each))))
-      if (other !== row) this.#remove(source, other);
+      if (other !== row) this.#remove({ ...source, keepsPurged }, other);
     if (row.key !== newKey) this.#with(site, newKey).push(row);
     const formerKey =
       found && (found.isDisplaced || found.shown.size + shown.size > 0 || key !== newKey)
@@ -197,8 +205,10 @@ export class RowSet {
     this.added.push([source, row]);
     if (row.isExact) this.inserted.push([source, { ...row }]);
     else source.onAdded();
-    for (const former of this.#holdersOf(row))
+    for (const former of this.#holdersOf(row)) {
       if (mayHaveReturned(source, former, row)) Object.assign(former, markDouble(former, source.transaction));
+      if (markedAt(former) === source.transaction) Object.assign(row, noteCopy(row, former));
+    }
   }
 
   /** Returns the former rows that still show the key of `row`. */
@@ -237,6 +247,10 @@ export class RowSet {
     row: StoredRow,
     { shown, formerKey, before, earliest = before, mayBeReused }: Claim,
   ): void {
+    if (isDouble(row)) {
+      Object.assign(row, suspendMark(row));
+      source.onAdded();
+    }
     const holders = this.#holdersOf(row);
     for (const holder of holders) {
       displace(source, holder, holder.changed < earliest ? earliest : before);
@@ -254,7 +268,7 @@ export class RowSet {
    * In a published table, any former row with the key has returned.
    */
   #revive(
-    { site, position, history, isRestoring, isPublished, onConfused }: Source,
+    { site, position, history, isRestoring, isPublished, onLost }: Source,
     op: RowChange["op"],
     key: string,
     values: StoredRow["values"],
@@ -270,7 +284,7 @@ export class RowSet {
     const same = rows.find((each) => isDeepStrictEqual(each.values, values));
     const row = same ?? likeliest;
     if (row === undefined) return undefined;
-    if (!same && second && !isPublished && countShared(second) === countShared(row)) onConfused();
+    if (!same && second && !isPublished && countShared(second) === countShared(row)) onLost();
     const events: RowEvent[] = [...eventsOf(row, history), ["revived", position]];
     return Object.assign(row, { events: events.slice(-EVENTS_MAX), goneAt: null, purgedAt: null });
   }

@@ -23,6 +23,10 @@ const CROWDED = { columns: 500, createdMax: 100 };
 
 type Act = (table: FleetTable, source: Source, job: Job) => Promise<void>;
 
+function describeConfusion(table: string): string {
+  return `head office cannot tell some rows of ${tableNameOf(table)} apart: ${HELP}`;
+}
+
 /**
  * The work on one site's tables that goes beyond a single row, for the time of one batch. A method that resolves with a boolean resolves with
  * false if the slice is over first. Call it again to continue.
@@ -93,7 +97,10 @@ export class SiteWork {
       },
       onMixed: (column) => this.#noteMixed(state, column),
       onConfused() {
-        state.problem ??= `head office cannot tell some rows of ${tableNameOf(table)} apart: ${HELP}`;
+        state.problem ??= describeConfusion(table);
+      },
+      onLost() {
+        state.loss ??= describeConfusion(table);
       },
       onUnsure() {
         state.isStale = true;
@@ -104,6 +111,13 @@ export class SiteWork {
       onMove: (move) => void state.moves.push(move),
       onDisplaced: (hasSubstitute) => this.#noteDisplaced(state, hasSubstitute),
     };
+  }
+
+  /** Call this if a change to the table was skipped, because the database has refused a row. */
+  noteSkipped(state: TableState): void {
+    if (!this.#keptTables.has(state.table)) return;
+    const table = tableNameOf(state.table);
+    state.loss ??= `head office's database has refused a row of ${table}, and lacks any that the site has purged since: ${HELP}`;
   }
 
   /** Calls `act` if head office has the table. */

@@ -41,7 +41,7 @@ export interface Source {
   readonly onWritten: (row: StoredRow) => void;
   /** Called with the change in the number of rows that are marked as doubles, and with the row that has caused it. */
   readonly onDoubles: (change: number, row: StoredRow) => void;
-  /** Called if a row has arrived without its insert. */
+  /** Called if a row has arrived without its insert, or if a restore has brought back a marked one. */
   readonly onAdded: () => void;
   /** Called if a snapshot message has added or corrected a row. */
   readonly onRepaired: () => void;
@@ -55,6 +55,8 @@ export interface Source {
   readonly onMixed: (column: string) => void;
   /** Called if head office may have taken one row for another. */
   readonly onConfused: () => void;
+  /** Like `onConfused`, but for a row that the site no longer has, so that no snapshot can correct it. */
+  readonly onLost: () => void;
   /** Called if a snapshot is needed to tell which rows the site has. */
   readonly onUnsure: () => void;
   /** Called if a join to the table may match the wrong row. */

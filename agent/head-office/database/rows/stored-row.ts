@@ -8,8 +8,14 @@ export function isWithin(history: readonly Span[], position: number): boolean {
   return history.some(([first, last]) => first <= position && position <= last);
 }
 
-/** A row's event at a position. The event counts only while the site's history includes that position, except for "double": see `doubles.ts`. */
-export type RowEvent = readonly [kind: "revived" | "purged" | "rekeyed" | "double", position: number];
+/** The kinds of events that `doubles.ts` describes. Unlike the others, they also count outside the site's history. */
+export const MARKS = ["double", "original", "copy"] as const;
+
+/** A row's event at a position. The event counts only while the site's history includes that position. */
+export type RowEvent = readonly [
+  kind: "revived" | "purged" | "rekeyed" | (typeof MARKS)[number],
+  position: number,
+];
 
 /** A row at head office. A site may use a key again, so a row is identified by its site, its key and `born`. */
 export interface RowVersion {

@@ -3,6 +3,7 @@ import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import { count } from "../../../platform/text/count.ts";
 import type { Batch, SentMessage } from "../../../services/fleet/private-message.ts";
 import { storable } from "../database.ts";
+import { PAGE_ROWS } from "../history.ts";
 import { cascade } from "../keys/cascade.ts";
 import { Spellings } from "../keys/spellings.ts";
 import type { SiteEvent } from "../schema.ts";
@@ -32,6 +33,7 @@ import { countUndone } from "./undone.ts";
 /** After this many incomplete snapshots in a row, head office stops asking. A row may be too large to send. */
 const FAILURES_MAX = 3;
 const NAME_LENGTH_MAX = 200;
+const ROW_OPS: ReadonlySet<string> = new Set(["insert", "update", "delete"]);
 
 type Change = RowChange | TableChange;
 type Reset = Extract<TableChange, { op: "reset" }>;
@@ -69,9 +71,15 @@ export class TableWriter {
     const work = new SiteWork(this.#tables, stream, batch, spellings);
     this.#works.set(stream, work);
     if (!(await this.#catchUp(work))) return messages;
+    /** The number of row changes that came just before, in the same transaction. */
+    let run = 0;
     for (const [nth, message] of messages.entries()) {
-      if (nth > 0 && this.#tables.isOverdue()) return messages.slice(nth);
+      if (message.at !== messages[nth - 1]?.at) run = 0;
+      // A reader must not see a sale without its lines, so only a large transaction is split.
+      const mayPause = nth > 0 && (run === 0 || run >= PAGE_ROWS);
+      if (mayPause && this.#tables.isOverdue()) return messages.slice(nth);
       const parsed = parseChange(message);
+      run = parsed === null || ROW_OPS.has(parsed.change.op) ? run + 1 : 0;
       if (parsed === null) continue;
       const state = stream.stateOf(asciiLowerCase(storable(parsed.table.slice(0, NAME_LENGTH_MAX))));
       const { schema } = state;
@@ -130,6 +138,7 @@ export class TableWriter {
       transaction.hasPurged ||= change.op === "delete" && source.keepsPurged;
       await this.#applyChange({ work, state, table, source, job }, id, change);
     });
+    if (this.#tables.isRefused(state)) work.noteSkipped(state);
     state.bookmark = job.bookmark;
     return !job.isInterrupted;
   }
