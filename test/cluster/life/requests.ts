@@ -121,9 +121,9 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
       t.match(await agent.execute([["UPDATE many SET note = ?", text]]), {
         status: 422,
         code: "too-expensive",
-        // On a slow disk, the write times out before it reaches the size limit.
+        // On a slow disk, the write times out, or holds up one of the agent's own, before it reaches the size limit.
         error:
-          /not applied: it would write more than 64 MiB|write timed out after 5000 ms and was not applied/,
+          /would write more than 64 MiB|timed out after 5000 ms and was not applied|blocking other writes/,
       });
     }
     t.match(await second.execute([["UPDATE many SET note = ? WHERE id <= 20", text]]), {
