@@ -2,7 +2,7 @@ import { splitLines } from "../platform/async/split-lines.ts";
 import { parseJsonObject } from "../platform/encoding/codec.ts";
 import { alignedRight, drawTable } from "../platform/text/text-table.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
-import { type Backup, formatBackupTime, NO_REPOSITORY } from "../services/backup/backup.ts";
+import { type Backup, formatBackupTime, NO_REPOSITORY } from "../protocol/backups/backup.ts";
 import { errorFromResponse, firstApi, readResponse, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import { printNote } from "./command.ts";

@@ -1,5 +1,5 @@
 import { useEffect, useState } from "preact/hooks";
-import type { AppSummary } from "../services/fleet/site/apps-link.ts";
+import type { AppSummary } from "../services/fleet/apps-link.ts";
 import { usePolled } from "./use-polled.ts";
 
 const TIME = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "short" });

@@ -1,7 +1,7 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
 import { worstSeverity } from "../core/status/problems.ts";
-import { formatVersion } from "../services/fleet/document/format-version.ts";
+import { formatVersion } from "../protocol/documents/format-version.ts";
 import { Apps } from "./apps.tsx";
 import { Boxes, OwnScore } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";

@@ -8,18 +8,18 @@ import { type ParsedArguments, printResult, UsageError } from "../cli/command.ts
 import { writeSigningKey } from "../cli/commands/key.ts";
 import { readTextFile } from "../cli/read-text-file.ts";
 import { replaceFileAt } from "../platform/files/atomic-file.ts";
-import { openArtifact } from "../services/fleet/artifact.ts";
-import { type SoftwareEntry, signDocument } from "../services/fleet/document/fleet-document.ts";
-import { parseOrder } from "../services/fleet/order.ts";
-import { findSigners, idOfKey, parseSigningKey, parseTrustedKey } from "../services/fleet/signature.ts";
-import { parseEnrolment } from "../services/fleet/site/enrolment.ts";
+import { openArtifact } from "../protocol/artifacts/artifact.ts";
+import { parseEnrolment } from "../protocol/documents/enrolment.ts";
+import { type SoftwareEntry, signDocument } from "../protocol/documents/fleet-document.ts";
+import { parseOrder } from "../protocol/documents/order.ts";
+import { findSigners, idOfKey, parseSigningKey, parseTrustedKey } from "../protocol/keys/signature.ts";
 import {
   followSuccessions,
   isKept,
   signSuccession,
   type Trust,
   type Vouched,
-} from "../services/fleet/succession.ts";
+} from "../protocol/keys/succession.ts";
 import { handOverCatalog, rekeySealing } from "./apps/keys.ts";
 import type { FleetBroker } from "./fleet/broker/fleet-broker.ts";
 import { findOfficeLogin, publicPem, withBroker } from "./fleet/broker/with-broker.ts";

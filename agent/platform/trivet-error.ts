@@ -37,3 +37,10 @@ export function unlessInvalid<T>(open: () => T): T | null {
     throw error;
   }
 }
+
+/** Returns a `catch` handler that ignores errors with these codes and rethrows all others. */
+export function ignore(...codes: readonly ErrorCode[]): (error: unknown) => undefined {
+  return (error) => {
+    if (!isTrivetError(error, ...codes)) throw error;
+  };
+}

@@ -1,6 +1,6 @@
 import type { DevicesReport } from "./devices/device-broker.ts";
 import type { FailoverReport } from "./failover/failover.ts";
-import type { FleetStatus } from "./fleet/site/fleet-service.ts";
+import type { FleetStatus } from "./fleet/fleet-service.ts";
 import type { KubernetesReport } from "./kubernetes/report.ts";
 import type { StreamReport } from "./stream-report.ts";
 import type { UpdateReport } from "./update/report.ts";

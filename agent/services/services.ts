@@ -28,7 +28,7 @@ import { DEVICES } from "./devices/brokers.ts";
 import type { DeviceBroker } from "./devices/device-broker.ts";
 import { Sweeper } from "./devices/sweeper.ts";
 import type { Failover } from "./failover/failover.ts";
-import { FleetService } from "./fleet/site/fleet-service.ts";
+import { FleetService } from "./fleet/fleet-service.ts";
 import { ETCD_SOCKET, findKubernetesMode } from "./kubernetes/installation.ts";
 import type { KubernetesBox } from "./kubernetes/node/kubernetes-box.ts";
 import { LogService } from "./logs/log-service.ts";

@@ -3,8 +3,7 @@ import { GROUPS, SCHEMAS } from "./api/groups.ts";
 import type { Content, Operation } from "./api/operation.ts";
 import { formatFields, formatType, type JsonSchema } from "./api/schema.ts";
 import { summaryOf } from "./openapi.ts";
-import type { ReferencePage } from "./page.ts";
-import { markdownTable } from "./page.ts";
+import { markdownTable, type ReferencePage } from "./page.ts";
 
 export const HTTP_PAGE: ReferencePage = { path: "docs/reference/http.md", render };
 

@@ -1,13 +1,12 @@
 import { BROKER_ID_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/core/bus/topics.ts";
 import { AUDIT_TOPIC, LOST_TOPIC, OUTBOX_TOPIC, ROWS_TOPIC } from "../../agent/core/store/data/stream.ts";
+import { DOCUMENT_BYTES_MAX } from "../../agent/protocol/documents/fleet-document.ts";
+import { PRIVATE_BYTES_MAX } from "../../agent/protocol/link/private-message.ts";
+import { fleetTopics, SITE_READS } from "../../agent/protocol/link/topics.ts";
 import { FIGURES_MS, listFigures, Traffic } from "../../agent/services/devices/figures.ts";
-import { DOCUMENT_BYTES_MAX } from "../../agent/services/fleet/document/fleet-document.ts";
-import { PRIVATE_BYTES_MAX } from "../../agent/services/fleet/private-message.ts";
-import { fleetTopics, SITE_READS } from "../../agent/services/fleet/site/uplink.ts";
 import { HEALTHS, SIGNED_REPORT, STATES } from "./api/report-schema.ts";
 import { formatFields } from "./api/schema.ts";
-import type { ReferencePage } from "./page.ts";
-import { markdownTable } from "./page.ts";
+import { markdownTable, type ReferencePage } from "./page.ts";
 
 export const MQTT_PAGE: ReferencePage = { path: "docs/reference/mqtt.md", render };
 

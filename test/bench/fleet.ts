@@ -6,11 +6,11 @@ import { FleetBroker } from "../../agent/head-office/fleet/broker/fleet-broker.t
 import type { Fleet } from "../../agent/head-office/fleet/directory/fleet-file.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
-import { openDocument, signDocument } from "../../agent/services/fleet/document/fleet-document.ts";
-import { signJson } from "../../agent/services/fleet/signature.ts";
-import type { Enrolment } from "../../agent/services/fleet/site/enrolment.ts";
-import type { FleetReport } from "../../agent/services/fleet/site/report-format.ts";
-import { Uplink } from "../../agent/services/fleet/site/uplink.ts";
+import type { Enrolment } from "../../agent/protocol/documents/enrolment.ts";
+import { openDocument, signDocument } from "../../agent/protocol/documents/fleet-document.ts";
+import { signJson } from "../../agent/protocol/keys/signature.ts";
+import type { FleetReport } from "../../agent/protocol/reports/report-format.ts";
+import { Uplink } from "../../agent/services/fleet/uplink.ts";
 import { SAMPLE_REPORT } from "../harness/fleet/sample-report.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";

@@ -1,6 +1,6 @@
 import type { AgentStatus } from "../../agent/core/status/agent-status.ts";
 import { describeProblem, type Problem } from "../../agent/core/status/problems.ts";
-import { isAboutChange } from "../../agent/services/fleet/site/change-problems.ts";
+import { isAboutChange } from "../../agent/protocol/reports/change-problems.ts";
 
 /** Returns the problems with their remedies, one per line. */
 export function problemsIn(problems: readonly Problem[]): string {

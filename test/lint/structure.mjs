@@ -5,6 +5,7 @@ import { dirname, join, normalize } from "node:path";
 const LEVELS = [
   "platform",
   "core",
+  "protocol",
   "services",
   "agent.ts",
   "privileged",
@@ -127,6 +128,32 @@ const FOLDERS = {
     ],
   },
   "core/startup": { folders: ["*"], packages: ["node:*"] },
+  protocol: {
+    layers: [
+      "keys",
+      "link/broker-url.ts",
+      "artifacts",
+      "documents",
+      "link",
+      "reports",
+      "tunnel",
+      "apps",
+      "backups",
+      "kubernetes",
+    ],
+    folders: [
+      "core/bus/mqtt-frames.ts",
+      "core/config",
+      "core/security/access-tokens.ts",
+      "core/status",
+      "core/store/data/limits.ts",
+      "core/store/data/row-change.ts",
+      "core/store/data/stream.ts",
+      "core/tls",
+      "platform",
+    ],
+    packages: ["node:*", "aws4fetch", "modern-tar", "valibot", "ws"],
+  },
   "services/grpc": {
     folders: ["core/status", "core/replica", "platform"],
     packages: ["node:events", "node:net", "node:stream", "node:tls"],
@@ -162,17 +189,17 @@ const FOLDERS = {
   "services/kubernetes": {
     layers: [".", "node"],
     folders: [
-      ...["core/discovery/served-networks.ts", "core/config", "services/backup/backup.ts"],
+      ...["core/discovery/served-networks.ts", "core/config"],
       ...["core/tls", "core/security/keys", "services/failover", "services/logs/log-search.ts"],
       "core/security/access-tokens.ts",
-      ...["services/backup/backup.ts", "services/backup/restic.ts"],
+      "protocol",
       ...["core/membership", "core/status", "core/datastore", "core/replica", "core/bus", "platform"],
     ],
     packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs", "valibot"],
   },
   "services/fleet": {
-    layers: [".", "document", "tunnel", "broker-stream.ts", "site"],
     folders: [
+      "protocol",
       ...[
         "core/config",
         "core/datastore",
@@ -188,10 +215,11 @@ const FOLDERS = {
       ],
       ...["core/bus/bus.ts", "core/bus/broker-client.ts", "core/membership", "core/status", "platform"],
     ],
-    packages: ["node:*", "modern-tar", "valibot", "ws"],
+    packages: ["node:*", "valibot"],
   },
   "services/update": {
     folders: [
+      "protocol",
       ...[
         "core/store/data/objects.ts",
         "core/config",
@@ -205,8 +233,9 @@ const FOLDERS = {
     packages: ["node:*"],
   },
   "services/apps": {
-    layers: ["format", "site", "tables", "site-apps.ts"],
+    layers: ["site", "tables", "site-apps.ts"],
     folders: [
+      "protocol",
       ...["core/store/data/published.ts", "core/store/data/types.ts", "core/store/sql/sql-tokens.ts"],
       ...["core/store/data/limits.ts", "core/security/access-tokens.ts", "core/config"],
       ...["services/fleet", "services/kubernetes", "services/update"],
@@ -215,7 +244,7 @@ const FOLDERS = {
     packages: ["node:*", "modern-tar/fs", "valibot"],
   },
   "services/logs": {
-    folders: ["services/kubernetes", "core/config", "core/status", "core/bus", "platform"],
+    folders: ["services/kubernetes", "protocol", "core/config", "core/status", "core/bus", "platform"],
     packages: ["node:*", "valibot"],
   },
   "services/backup": {
@@ -225,8 +254,7 @@ const FOLDERS = {
       "core/store/data/replaced.ts",
       "core/store/data/saved-objects.ts",
       "core/store/worker/prepare-load.ts",
-      "services/fleet/broker-stream.ts",
-      "services/fleet/site/enrolment.ts",
+      "protocol",
       "core/config",
       "core/membership",
       "core/status",
@@ -234,7 +262,7 @@ const FOLDERS = {
       "core/replica",
       "platform",
     ],
-    packages: ["node:*", "aws4fetch", "valibot"],
+    packages: ["node:*", "valibot"],
   },
   "services/devices": {
     folders: [
@@ -326,7 +354,7 @@ const WITHOUT_RETRY = {
   "platform/async/retry.ts": "it is the implementation",
   "services/failover/failover.ts": "one loop renews on schedule, retries, and can be woken",
   "privileged/installer/installer.ts": "its loop runs the steps, and pauses only before repeating one",
-  "services/fleet/site/data-sender.ts": "a receipt or a reconnect ends its pause",
+  "services/fleet/data-sender.ts": "a receipt or a reconnect ends its pause",
   "core/datastore/client/change-feed.ts": "its loop waits for changes, and pauses only after a failed read",
   "core/datastore/client/remote-datastore.ts": "it pauses only after every node has failed",
   "core/replica/snapshot/snapshot-manager.ts":

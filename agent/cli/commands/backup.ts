@@ -1,5 +1,5 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { Backup } from "../../services/backup/backup.ts";
+import type { Backup } from "../../protocol/backups/backup.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { fetchBackups, formatBackups, runBackupJob } from "../backup-jobs.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";

@@ -8,7 +8,7 @@ import { Authority } from "../../core/tls/authority.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { idOfKey } from "../../services/fleet/signature.ts";
+import { idOfKey } from "../../protocol/keys/signature.ts";
 import { CLUSTER_KEY_BYTES, readClusterKey, storedClusterName } from "../agent-settings.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";

@@ -14,8 +14,8 @@ import {
 } from "../../privileged/kubernetes-host/host.ts";
 import { findTool, requireTool } from "../../privileged/kubernetes-host/run-tool.ts";
 import { Children, SYSTEMD } from "../../privileged/kubernetes-host/supervisor.ts";
-import { isArchiveName } from "../../services/kubernetes/archives.ts";
-import { buildKubeconfig, CLUSTER_ROLES, KubernetesAuthority } from "../../services/kubernetes/authority.ts";
+import { buildKubeconfig, CLUSTER_ROLES, KubernetesAuthority } from "../../protocol/kubernetes/authority.ts";
+import { isArchiveName } from "../../protocol/kubernetes/names.ts";
 import { IMAGES_DIRECTORY, PORTS } from "../../services/kubernetes/box-layout.ts";
 import { apiServerUrls, type BoxSpec, parseBoxSpec } from "../../services/kubernetes/box-spec.ts";
 import { callHost } from "../../services/kubernetes/host-client.ts";

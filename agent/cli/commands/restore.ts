@@ -4,7 +4,7 @@ import type { Loaded } from "../../core/datastore/sql-service.ts";
 import { formatTimeStamp } from "../../platform/clock.ts";
 import { count } from "../../platform/text/count.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { type Backup, formatBackupTime } from "../../services/backup/backup.ts";
+import { type Backup, formatBackupTime } from "../../protocol/backups/backup.ts";
 import {
   backupsUntil,
   databaseBackupIn,

@@ -8,7 +8,7 @@ import { systemErrorCode } from "../../platform/files/directory.ts";
 import { count } from "../../platform/text/count.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
-import { isAboutChange } from "../../services/fleet/site/change-problems.ts";
+import { isAboutChange } from "../../protocol/reports/change-problems.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { resolveApis } from "../api-flags.ts";

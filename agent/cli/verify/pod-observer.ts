@@ -3,10 +3,11 @@ import { CLOSED_PORT, knock } from "../../platform/async/knock.ts";
 import { randomHex, systemRandom } from "../../platform/random.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { SPEC_FILE } from "../../privileged/kubernetes-host/host.ts";
-import { KubernetesAuthority } from "../../services/kubernetes/authority.ts";
+import type { Manifest } from "../../protocol/apps/manifest.ts";
+import { KubernetesAuthority } from "../../protocol/kubernetes/authority.ts";
 import { apiServiceAddressOf, PAUSE_IMAGE } from "../../services/kubernetes/box-layout.ts";
 import { type BoxSpec, parseBoxSpec } from "../../services/kubernetes/box-spec.ts";
-import { KubeClient, type Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import { KubeClient } from "../../services/kubernetes/node/kube-client.ts";
 import type { Pod } from "../../services/kubernetes/node/move-pods.ts";
 import { type Part, SETTLED_MS, toParts } from "./part.ts";
 

@@ -1,8 +1,8 @@
 import { isDeepStrictEqual } from "node:util";
 import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
-import { type AppDocument, signAppDocument, type Target } from "../../services/apps/format/app-document.ts";
-import { readEvidence } from "../../services/apps/format/app-report.ts";
-import { hashDocument } from "../../services/fleet/site/fleet-report.ts";
+import { type AppDocument, signAppDocument, type Target } from "../../protocol/apps/app-document.ts";
+import { readEvidence } from "../../protocol/apps/app-report.ts";
+import { hashDocument } from "../../protocol/reports/report-format.ts";
 import { bytesOf, type Group, type Rollout, type RolloutStep } from "../fleet/rollout/rollout.ts";
 import {
   describeOutcome,

@@ -1,4 +1,4 @@
-import type { AppDocument } from "../../services/apps/format/app-document.ts";
+import type { AppDocument } from "../../protocol/apps/app-document.ts";
 import { type RolloutView, type Stage, viewRollout } from "../fleet/rollout/rollout-view.ts";
 
 /** What both kinds of report say about an app at one site. See `AppReport`. */

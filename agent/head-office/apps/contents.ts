@@ -1,13 +1,13 @@
 import { createHmac, type KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { UsageError } from "../../cli/command.ts";
-import type { CatalogEntry } from "../../services/apps/format/catalog.ts";
-import { eventsOf, HOOK_EVENTS } from "../../services/apps/format/hooks.ts";
-import { isSecret, listSealed } from "../../services/apps/format/placeholders.ts";
-import { type Blob, blobsFor, distinct, type Release } from "../../services/apps/format/release.ts";
-import { accessSecrets, whyDenied } from "../../services/apps/site/app-tokens.ts";
-import { prefixOf, seal } from "../../services/fleet/sealing.ts";
-import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import { accessSecrets, whyDenied } from "../../protocol/apps/access-secrets.ts";
+import type { CatalogEntry } from "../../protocol/apps/catalog.ts";
+import { eventsOf, HOOK_EVENTS } from "../../protocol/apps/hooks.ts";
+import type { Manifest } from "../../protocol/apps/manifest.ts";
+import { isSecret, listSealed } from "../../protocol/apps/placeholders.ts";
+import { type Blob, blobsFor, distinct, type Release } from "../../protocol/apps/release.ts";
+import { prefixOf, seal } from "../../protocol/keys/sealing.ts";
 import type { PublishedApp } from "./published-app.ts";
 
 /** Checks, seals and compares the contents of releases at the desk. */

@@ -2,14 +2,9 @@ import { type FlagSpec, type ParsedArguments, printNote, UsageError } from "../.
 import { durationFlag } from "../../cli/duration-flag.ts";
 import { parse } from "../../core/config/schema.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import {
-  type AppDocument,
-  NOT_INSTALLED,
-  type Target,
-  targetOf,
-} from "../../services/apps/format/app-document.ts";
-import { APP_NAME, type CatalogEntry, entryOf } from "../../services/apps/format/catalog.ts";
-import { ARCHITECTURES } from "../../services/fleet/artifact-policy.ts";
+import { type AppDocument, NOT_INSTALLED, type Target, targetOf } from "../../protocol/apps/app-document.ts";
+import { APP_NAME, type CatalogEntry, entryOf } from "../../protocol/apps/catalog.ts";
+import { ARCHITECTURES } from "../../protocol/artifacts/artifact-policy.ts";
 import { parseShares } from "../fleet/publish.ts";
 import { DEADLINE, log } from "../fleet/rollout/rollout-run.ts";
 import { type AppChange, prepareSteps, rollOutApp, withTargets } from "./app-rollout.ts";

@@ -4,9 +4,9 @@ import { UsageError } from "../../cli/command.ts";
 import { showWhile } from "../../cli/transfer.ts";
 import { isJsonObject } from "../../platform/encoding/codec.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import { hasPlaceholder } from "../../services/apps/format/placeholders.ts";
-import { type Blob, describeBlob, type ReleaseImage } from "../../services/apps/format/release.ts";
-import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import type { Manifest } from "../../protocol/apps/manifest.ts";
+import { hasPlaceholder } from "../../protocol/apps/placeholders.ts";
+import { type Blob, describeBlob, type ReleaseImage } from "../../protocol/apps/release.ts";
 import { cacheDirectory } from "./shipper.ts";
 import { runTool } from "./source.ts";
 

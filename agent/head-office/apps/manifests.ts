@@ -1,9 +1,9 @@
 import * as v from "valibot";
 import { UsageError } from "../../cli/command.ts";
 import { object, parse, record, text } from "../../core/config/schema.ts";
-import { isSecret } from "../../services/apps/format/placeholders.ts";
-import { MANIFEST } from "../../services/apps/format/release.ts";
-import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import type { Manifest } from "../../protocol/apps/manifest.ts";
+import { isSecret } from "../../protocol/apps/placeholders.ts";
+import { MANIFEST } from "../../protocol/apps/release.ts";
 import { KUBECTL_SCHEMA } from "./kubectl-schema.ts";
 import { parseYamlFile } from "./parse-yaml-file.ts";
 

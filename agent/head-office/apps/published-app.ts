@@ -7,13 +7,13 @@ import {
   digestOf,
   NOT_INSTALLED,
   openAppDocument,
-} from "../../services/apps/format/app-document.ts";
-import { type AppReport, openAppReport } from "../../services/apps/format/app-report.ts";
-import type { CatalogEntry } from "../../services/apps/format/catalog.ts";
-import { type Release, type ReleaseId, unpackRelease } from "../../services/apps/format/release.ts";
-import { parseTrustedKey } from "../../services/fleet/signature.ts";
-import { hashDocument } from "../../services/fleet/site/fleet-report.ts";
-import { fleetTopics } from "../../services/fleet/site/uplink.ts";
+} from "../../protocol/apps/app-document.ts";
+import { type AppReport, openAppReport } from "../../protocol/apps/app-report.ts";
+import type { CatalogEntry } from "../../protocol/apps/catalog.ts";
+import { type Release, type ReleaseId, unpackRelease } from "../../protocol/apps/release.ts";
+import { parseTrustedKey } from "../../protocol/keys/signature.ts";
+import { fleetTopics } from "../../protocol/link/topics.ts";
+import { hashDocument } from "../../protocol/reports/report-format.ts";
 import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { Copy } from "../fleet/broker/published.ts";
 import { FLEET_FILE } from "../fleet/directory/fleet-file.ts";

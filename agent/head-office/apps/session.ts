@@ -10,12 +10,12 @@ import {
   openCatalog,
   parseCatalog,
   signCatalog,
-} from "../../services/apps/format/catalog.ts";
-import type { BrokerUrl } from "../../services/fleet/broker-url.ts";
-import { REGISTRY_LOGIN, seal, unseal, wrapSealingKeys } from "../../services/fleet/sealing.ts";
-import { formatKeyLine, keyOfLine, parseTrustedKey } from "../../services/fleet/signature.ts";
-import { fleetTopics } from "../../services/fleet/site/uplink.ts";
-import { followSuccessions } from "../../services/fleet/succession.ts";
+} from "../../protocol/apps/catalog.ts";
+import { REGISTRY_LOGIN, seal, unseal, wrapSealingKeys } from "../../protocol/keys/sealing.ts";
+import { formatKeyLine, keyOfLine, parseTrustedKey } from "../../protocol/keys/signature.ts";
+import { followSuccessions } from "../../protocol/keys/succession.ts";
+import type { BrokerUrl } from "../../protocol/link/broker-url.ts";
+import { fleetTopics } from "../../protocol/link/topics.ts";
 import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { Copy } from "../fleet/broker/published.ts";
 import { withBrokerLogin } from "../fleet/broker/with-broker.ts";

@@ -1,13 +1,8 @@
 import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
-import { type AppDocument, type Target, targetOf } from "../../services/apps/format/app-document.ts";
-import type { CatalogEntry } from "../../services/apps/format/catalog.ts";
-import {
-  describeBlob,
-  packRelease,
-  type Release,
-  type ReleaseId,
-} from "../../services/apps/format/release.ts";
-import { ignore } from "../../services/kubernetes/node/kube-client.ts";
+import { ignore } from "../../platform/trivet-error.ts";
+import { type AppDocument, type Target, targetOf } from "../../protocol/apps/app-document.ts";
+import type { CatalogEntry } from "../../protocol/apps/catalog.ts";
+import { describeBlob, packRelease, type Release, type ReleaseId } from "../../protocol/apps/release.ts";
 import { exclusively } from "../fleet/directory/fleet-file.ts";
 import { tagOf, type Upload } from "../fleet/registry.ts";
 import { EVERYONE, type Group, groupsOf } from "../fleet/rollout/rollout.ts";

@@ -11,7 +11,7 @@ import { UNIT_MS } from "../../core/config/duration.ts";
 import { count } from "../../platform/text/count.ts";
 import { drawTable, LiveScreen } from "../../platform/text/text-table.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { APP_STATES, readEvidence } from "../../services/apps/format/app-report.ts";
+import { APP_STATES, readEvidence } from "../../protocol/apps/app-report.ts";
 import { reconnecting } from "../fleet/rollout/rollout-run.ts";
 import type { RolloutView } from "../fleet/rollout/rollout-view.ts";
 import { viewApp } from "./app-view.ts";

@@ -9,7 +9,7 @@ import {
 } from "js-yaml";
 import { UsageError } from "../../cli/command.ts";
 import { findUnknownFields, parse } from "../../core/config/schema.ts";
-import { SITE_VALUES, type SiteValues } from "../../services/apps/format/release.ts";
+import { SITE_VALUES, type SiteValues } from "../../protocol/apps/release.ts";
 import { parseYamlFile } from "./parse-yaml-file.ts";
 
 /**

@@ -11,10 +11,10 @@ import {
 } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import { eventsOf } from "../../services/apps/format/hooks.ts";
-import type { SiteValues } from "../../services/apps/format/release.ts";
-import { isArchiveName } from "../../services/kubernetes/archives.ts";
-import type { Manifest } from "../../services/kubernetes/node/kube-client.ts";
+import { eventsOf } from "../../protocol/apps/hooks.ts";
+import type { Manifest } from "../../protocol/apps/manifest.ts";
+import type { SiteValues } from "../../protocol/apps/release.ts";
+import { isArchiveName } from "../../protocol/kubernetes/names.ts";
 import { KUBECTL_SCHEMA } from "./kubectl-schema.ts";
 import { parseManifests } from "./manifests.ts";
 import { parseYamlFile } from "./parse-yaml-file.ts";

@@ -6,8 +6,8 @@ import {
   type Release,
   type ReleaseTable,
   type TableSchema,
-} from "../../services/apps/format/release.ts";
-import { packRows, unpackRows } from "../../services/apps/format/rows-blob.ts";
+} from "../../protocol/apps/release.ts";
+import { packRows, unpackRows } from "../../protocol/apps/rows-blob.ts";
 import type { Upload } from "../fleet/registry.ts";
 import type { PublishedApp } from "./published-app.ts";
 

@@ -1,5 +1,5 @@
 import { UNIT_MS } from "../../core/config/duration.ts";
-import type { Backup, BackupPart } from "../../services/backup/backup.ts";
+import type { Backup, BackupPart } from "../../protocol/backups/backup.ts";
 
 /**
  * Decides which backups stay. It goes only by the time of arrival, and keeps the first backup of each period, not the last. So no later

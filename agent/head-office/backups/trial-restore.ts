@@ -6,15 +6,15 @@ import { prepareLoad } from "../../core/store/worker/prepare-load.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
-import { type Backup, formatBackupTime } from "../../services/backup/backup.ts";
+import { type Backup, formatBackupTime } from "../../protocol/backups/backup.ts";
 import {
   atMost,
   bytesMaxOf,
   dumpArguments,
   FILES,
   parseManifest,
-} from "../../services/backup/database-files.ts";
-import { type RepositoryAccess, type ResticOptions, runRestic } from "../../services/backup/restic.ts";
+} from "../../protocol/backups/database-files.ts";
+import { type RepositoryAccess, type ResticOptions, runRestic } from "../../protocol/backups/restic.ts";
 
 /** Downloads a backup of the database, and prepares it as a restore does. Resolves with the reason why a restore would refuse it, or with null. */
 export async function tryRestore(

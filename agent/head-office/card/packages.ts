@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { hashFile } from "../../services/fleet/artifact.ts";
+import { hashFile } from "../../protocol/artifacts/artifact.ts";
 
 export const PACKAGE_FLAGS: readonly FlagSpec[] = [
   {

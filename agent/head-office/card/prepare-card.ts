@@ -7,7 +7,7 @@ import { type ParsedArguments, printResult, UsageError } from "../../cli/command
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { count } from "../../platform/text/count.ts";
-import { NODE_NAME } from "../../services/kubernetes/box-layout.ts";
+import { NODE_NAME } from "../../protocol/kubernetes/names.ts";
 import { formatYaml } from "../fleet/directory/document-file.ts";
 import { knownFleet, knownSite, toText } from "../fleet/directory/fleet-file.ts";
 import { artifactKeyFlag, sitePaths } from "../fleet/directory/secrets.ts";

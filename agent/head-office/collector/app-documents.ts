@@ -1,9 +1,9 @@
 import { unlessInvalid } from "../../platform/trivet-error.ts";
-import { type AppDocument, openAppDocument } from "../../services/apps/format/app-document.ts";
-import { type Catalog, entryOf, openCatalog } from "../../services/apps/format/catalog.ts";
-import { parseTrustedKey } from "../../services/fleet/signature.ts";
-import { fleetTopics } from "../../services/fleet/site/uplink.ts";
-import { followSuccessions } from "../../services/fleet/succession.ts";
+import { type AppDocument, openAppDocument } from "../../protocol/apps/app-document.ts";
+import { type Catalog, entryOf, openCatalog } from "../../protocol/apps/catalog.ts";
+import { parseTrustedKey } from "../../protocol/keys/signature.ts";
+import { followSuccessions } from "../../protocol/keys/succession.ts";
+import { fleetTopics } from "../../protocol/link/topics.ts";
 import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { FLEET_FILE } from "../fleet/directory/fleet-file.ts";
 

@@ -8,17 +8,17 @@ import { publicKeyOf } from "../../platform/crypto/identity-key.ts";
 import { RateLimiter } from "../../platform/limits/rate-limiter.ts";
 import type { MetricsText, Sample } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { idOfKey, parseTrustedKey } from "../../protocol/keys/signature.ts";
 import {
   type Batch,
   type Channel,
   openBatch,
   type Receipt,
   sealReceipt,
-} from "../../services/fleet/private-message.ts";
-import { idOfKey, parseTrustedKey } from "../../services/fleet/signature.ts";
-import { type FleetReport, openReport } from "../../services/fleet/site/report-format.ts";
-import { healthOf } from "../../services/fleet/site/reported-problems.ts";
-import { fleetTopics } from "../../services/fleet/site/uplink.ts";
+} from "../../protocol/link/private-message.ts";
+import { fleetTopics } from "../../protocol/link/topics.ts";
+import { type FleetReport, openReport } from "../../protocol/reports/report-format.ts";
+import { healthOf } from "../../protocol/reports/reported-problems.ts";
 import type { SiteKeys } from "../database/replace-key.ts";
 import { REFRESH_MS } from "../database/reports/read-views.ts";
 import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";

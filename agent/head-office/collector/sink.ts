@@ -1,6 +1,6 @@
 import { fdatasyncSync, fstatSync, writeFileSync } from "node:fs";
 import { UsageError } from "../../cli/command.ts";
-import { STORED } from "../../services/fleet/private-message.ts";
+import { STORED } from "../../protocol/link/private-message.ts";
 import type { OfficeStore, SiteBatch, Stored } from "../database/office-store.ts";
 import type { SiteKeys } from "../database/replace-key.ts";
 import { forgetOtherSites, writeReports } from "../database/reports/site-reports.ts";

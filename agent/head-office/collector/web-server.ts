@@ -8,7 +8,7 @@ import { errorTraits } from "../../platform/errors.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { AppDocument } from "../../services/apps/format/app-document.ts";
+import type { AppDocument } from "../../protocol/apps/app-document.ts";
 import { storable } from "../database/database.ts";
 import type { OfficeStore } from "../database/office-store.ts";
 import { readFleetView, readSiteView } from "../database/reports/read-views.ts";

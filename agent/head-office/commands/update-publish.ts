@@ -6,10 +6,9 @@ import { plainName } from "../../core/config/setting-kind.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
-import { type ChannelDocument, parseChannel } from "../../services/fleet/document/channel-document.ts";
-import { signJson } from "../../services/fleet/signature.ts";
-import { minorOf } from "../../services/kubernetes/versions.ts";
-import { KUBERNETES_PACKAGE } from "../../services/update/readiness.ts";
+import { type ChannelDocument, parseChannel } from "../../protocol/documents/channel-document.ts";
+import { signJson } from "../../protocol/keys/signature.ts";
+import { KUBERNETES_PACKAGE, minorOf } from "../../protocol/kubernetes/names.ts";
 import { type Listed, listArtifact, withSoftware } from "../fleet/build-artifact.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
 

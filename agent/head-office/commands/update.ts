@@ -15,8 +15,8 @@ import {
   openArtifact,
   verifyFiles,
   writeArtifact,
-} from "../../services/fleet/artifact.ts";
-import { parseTrustedKey, verifySigned } from "../../services/fleet/signature.ts";
+} from "../../protocol/artifacts/artifact.ts";
+import { parseTrustedKey, verifySigned } from "../../protocol/keys/signature.ts";
 import { BROKER_FLAGS } from "../fleet/broker/with-broker.ts";
 import { BUILD_FLAGS, buildFromFiles, planBuilds, signed } from "../fleet/build-artifact.ts";
 import { exclusively } from "../fleet/directory/fleet-file.ts";

@@ -3,7 +3,7 @@ import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { count } from "../../platform/text/count.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type Batch, type Receipt, type SentMessage, STORED } from "../../services/fleet/private-message.ts";
+import { type Batch, type Receipt, type SentMessage, STORED } from "../../protocol/link/private-message.ts";
 import { type Cells, storable, storableJson, type Transaction } from "./database.ts";
 import { replaceKey, type SiteKeys } from "./replace-key.ts";
 import type { Sized, Writing } from "./rows/fleet-table.ts";

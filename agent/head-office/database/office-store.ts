@@ -2,7 +2,7 @@ import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { Batch, Receipt } from "../../services/fleet/private-message.ts";
+import type { Batch, Receipt } from "../../protocol/link/private-message.ts";
 import type { Database, Transaction } from "./database.ts";
 import { DAY_MS, HISTORY_DAYS } from "./history.ts";
 import { Intake } from "./intake.ts";

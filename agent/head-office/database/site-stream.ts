@@ -8,7 +8,7 @@ import {
   type Receipt,
   type SentMessage,
   type ValueRequest,
-} from "../../services/fleet/private-message.ts";
+} from "../../protocol/link/private-message.ts";
 
 import type { Cells, Transaction } from "./database.ts";
 import { addHistory, type OldVersion, pruneHistory, readValueAt, type SiteValue } from "./history.ts";

@@ -14,10 +14,10 @@ import {
   openArtifact,
   verifyFiles,
   writeArtifact,
-} from "../../services/fleet/artifact.ts";
-import { ARCHITECTURES } from "../../services/fleet/artifact-policy.ts";
-import type { FleetDocument, Rule, SoftwareEntry } from "../../services/fleet/document/fleet-document.ts";
-import { signWith } from "../../services/fleet/signature.ts";
+} from "../../protocol/artifacts/artifact.ts";
+import { ARCHITECTURES } from "../../protocol/artifacts/artifact-policy.ts";
+import type { FleetDocument, Rule, SoftwareEntry } from "../../protocol/documents/fleet-document.ts";
+import { signWith } from "../../protocol/keys/signature.ts";
 
 export const BUILD_FLAGS: readonly FlagSpec[] = [
   { name: "name", placeholder: "NAME", doc: "the software's name (default: from a file NAME_VERSION...)" },

@@ -1,7 +1,7 @@
 import { type ParsedArguments, parseChoice, printNote, printResult, UsageError } from "../../cli/command.ts";
 import { readDeviceFlags } from "../../cli/device-flags.ts";
 import { hashAccessToken, newAccessToken, parseTokenName } from "../../core/security/access-tokens.ts";
-import { DEVICE_ROLES } from "../../services/fleet/document/fleet-document.ts";
+import { DEVICE_ROLES } from "../../protocol/documents/fleet-document.ts";
 import { DOCUMENT_FILE, editDocument } from "./directory/document-file.ts";
 
 /** Creates a token for MQTT devices, writes its hash into a document file, and prints the token. With a password, there is no token. */

@@ -21,15 +21,15 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { count } from "../../platform/text/count.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { isTrivetError, TrivetError, unlessInvalid } from "../../platform/trivet-error.ts";
-import { DOCUMENT_BYTES_MAX } from "../../services/fleet/document/fleet-document.ts";
+import { DOCUMENT_BYTES_MAX } from "../../protocol/documents/fleet-document.ts";
 import {
   findSigners,
   idOfKey,
   parseSignature,
   parseSigningKey,
   parseTrustedKey,
-} from "../../services/fleet/signature.ts";
-import { followSuccessions, isKept, type Trust, type Vouched } from "../../services/fleet/succession.ts";
+} from "../../protocol/keys/signature.ts";
+import { followSuccessions, isKept, type Trust, type Vouched } from "../../protocol/keys/succession.ts";
 import {
   GRANT_ID_BYTES,
   type Grant,
@@ -38,7 +38,7 @@ import {
   openRevocations,
   signGrant,
   signRevocations,
-} from "../../services/fleet/tunnel/grant.ts";
+} from "../../protocol/tunnel/grant.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
 import { parseSitesFlag, withBroker } from "./broker/with-broker.ts";
 import { recordAtDesk } from "./directory/desk-log.ts";

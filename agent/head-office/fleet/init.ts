@@ -9,7 +9,7 @@ import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../platform/listen.ts";
 import { withoutBrackets } from "../../platform/text/text.ts";
-import { formatKeyLine } from "../../services/fleet/signature.ts";
+import { formatKeyLine } from "../../protocol/keys/signature.ts";
 import { parseSiteBroker, publicPem, readBrokerCa } from "./broker/with-broker.ts";
 import { DESK_LOG } from "./directory/desk-log.ts";
 import { DOCUMENT_FILE, formatYaml } from "./directory/document-file.ts";

@@ -13,13 +13,13 @@ import {
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { isWebUrl, optionalTimeWindow } from "../../core/config/setting-kind.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { hashFile } from "../../services/fleet/artifact.ts";
+import { hashFile } from "../../protocol/artifacts/artifact.ts";
 import {
   type FleetDocument,
   openDocument,
   type SoftwareEntry,
   signDocument,
-} from "../../services/fleet/document/fleet-document.ts";
+} from "../../protocol/documents/fleet-document.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
 import { findOfficeLogin, parseSitesFlag, withBroker } from "./broker/with-broker.ts";
 import {

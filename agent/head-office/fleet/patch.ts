@@ -2,8 +2,8 @@ import { existsSync } from "node:fs";
 import type { ParsedArguments } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type Manifest, PATCHES } from "../../services/fleet/artifact.ts";
-import type { FleetDocument } from "../../services/fleet/document/fleet-document.ts";
+import { type Manifest, PATCHES } from "../../protocol/artifacts/artifact.ts";
+import type { FleetDocument } from "../../protocol/documents/fleet-document.ts";
 import { build, rollOutArtifacts } from "./install.ts";
 import { entriesOf, parseRollout } from "./rollout/rollout.ts";
 

@@ -7,12 +7,12 @@ import { asciiLowerCase } from "../../core/store/sql/sql-tokens.ts";
 import { readAtMost } from "../../platform/async/read-at-most.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { PATCHES } from "../../services/fleet/artifact.ts";
-import { connectToBroker } from "../../services/fleet/broker-stream.ts";
-import { desiredBroker } from "../../services/fleet/document/desired-state.ts";
-import { type FleetDocument, sealValue, signDocument } from "../../services/fleet/document/fleet-document.ts";
-import { formatVersion } from "../../services/fleet/document/format-version.ts";
-import { parseTrustedKey } from "../../services/fleet/signature.ts";
+import { PATCHES } from "../../protocol/artifacts/artifact.ts";
+import { desiredBroker } from "../../protocol/documents/desired-state.ts";
+import { type FleetDocument, sealValue, signDocument } from "../../protocol/documents/fleet-document.ts";
+import { formatVersion } from "../../protocol/documents/format-version.ts";
+import { parseTrustedKey } from "../../protocol/keys/signature.ts";
+import { connectToBroker } from "../../protocol/link/broker-stream.ts";
 import type { FleetBroker } from "./broker/fleet-broker.ts";
 import { parseSitesFlag, publicPem, readConnectionOptions, withBroker } from "./broker/with-broker.ts";
 import {

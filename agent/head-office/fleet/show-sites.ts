@@ -12,9 +12,9 @@ import {
 import { count } from "../../platform/text/count.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import { formatVersion } from "../../services/fleet/document/format-version.ts";
-import type { BoxReport } from "../../services/fleet/site/report-format.ts";
-import { healthOf } from "../../services/fleet/site/reported-problems.ts";
+import { formatVersion } from "../../protocol/documents/format-version.ts";
+import type { BoxReport } from "../../protocol/reports/report-format.ts";
+import { healthOf } from "../../protocol/reports/reported-problems.ts";
 import type { FleetBroker, PolledSite } from "./broker/fleet-broker.ts";
 import { withBroker } from "./broker/with-broker.ts";
 import { keyIdsOf, knownSite } from "./directory/fleet-file.ts";

@@ -1,7 +1,7 @@
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
 import { HA_VOTERS } from "../../core/placement/plan/choose-members.ts";
-import type { FleetReport } from "../../services/fleet/site/report-format.ts";
+import type { FleetReport } from "../../protocol/reports/report-format.ts";
 import { FLEET_FILE, type Fleet } from "./directory/fleet-file.ts";
 
 /**

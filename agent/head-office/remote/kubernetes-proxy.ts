@@ -6,8 +6,8 @@ import { createServer } from "node:tls";
 import { createTemporaryDirectory } from "../../cli/whole-database.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import { splice } from "../../services/fleet/tunnel/protocol.ts";
-import { buildKubeconfig, KubernetesAuthority } from "../../services/kubernetes/authority.ts";
+import { buildKubeconfig, KubernetesAuthority } from "../../protocol/kubernetes/authority.ts";
+import { splice } from "../../protocol/tunnel/frames.ts";
 import { formatYaml } from "../fleet/directory/document-file.ts";
 import { SECRET_MODE } from "../fleet/directory/secrets.ts";
 

@@ -8,7 +8,7 @@ import { waitUntil } from "../../cli/commands/status.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { TunnelService } from "../../services/fleet/tunnel/protocol.ts";
+import type { TunnelService } from "../../protocol/tunnel/frames.ts";
 import { isRetiredKey, retireClusterKey, SECRET_MODE, sitePaths } from "../fleet/directory/secrets.ts";
 import { withKubernetesProxy } from "./kubernetes-proxy.ts";
 import { type TunnelClient, withTunnels } from "./tunnel-client.ts";

@@ -3,10 +3,10 @@ import { type ParsedArguments, printNote, printResult } from "../../cli/command.
 import { askToType, canAsk, LOCKED_OUT } from "../../cli/confirm.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import { type FleetDocument, isSealedValue } from "../../services/fleet/document/fleet-document.ts";
-import { parseTrustedKey } from "../../services/fleet/signature.ts";
-import { openReport } from "../../services/fleet/site/report-format.ts";
-import { fleetTopics } from "../../services/fleet/site/uplink.ts";
+import { type FleetDocument, isSealedValue } from "../../protocol/documents/fleet-document.ts";
+import { parseTrustedKey } from "../../protocol/keys/signature.ts";
+import { fleetTopics } from "../../protocol/link/topics.ts";
+import { openReport } from "../../protocol/reports/report-format.ts";
 import { withBroker } from "../fleet/broker/with-broker.ts";
 import { FLEET_FILE, knownFleet, knownSite } from "../fleet/directory/fleet-file.ts";
 import { isRetiredKey, retireClusterKey, sitePaths } from "../fleet/directory/secrets.ts";

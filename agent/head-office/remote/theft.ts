@@ -2,9 +2,8 @@ import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/comma
 import { parseDuration, UNIT_MS } from "../../core/config/duration.ts";
 import { matchNodes } from "../../core/membership/find-node.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { Theft } from "../../services/fleet/order.ts";
-import { shortId } from "../../services/fleet/site/fleet-report.ts";
-import { BOXES_MAX } from "../../services/fleet/site/report-format.ts";
+import type { Theft } from "../../protocol/documents/order.ts";
+import { BOXES_MAX, shortId } from "../../protocol/reports/report-format.ts";
 import { COLLECTOR_FLAGS, callCollector } from "../collector/call-collector.ts";
 import { HISTORY_DAYS } from "../database/history.ts";
 import type { Roster } from "../database/reports/roster.ts";

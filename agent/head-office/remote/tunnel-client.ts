@@ -4,8 +4,8 @@ import { type ParsedArguments, printNote } from "../../cli/command.ts";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { parseTrustedKey } from "../../services/fleet/signature.ts";
-import { fleetTopics } from "../../services/fleet/site/uplink.ts";
+import { parseTrustedKey } from "../../protocol/keys/signature.ts";
+import { fleetTopics } from "../../protocol/link/topics.ts";
 import {
   FRAME,
   HELLO,
@@ -14,8 +14,8 @@ import {
   secure,
   WELCOME,
   writeMessage,
-} from "../../services/fleet/tunnel/protocol.ts";
-import { ReliableStream, type Segment, SILENCE_MS } from "../../services/fleet/tunnel/reliable-stream.ts";
+} from "../../protocol/tunnel/frames.ts";
+import { ReliableStream, type Segment, SILENCE_MS } from "../../protocol/tunnel/reliable-stream.ts";
 import type { FleetBroker } from "../fleet/broker/fleet-broker.ts";
 import { withFreeUser } from "../fleet/broker/take-user.ts";
 import { withBroker, withBrokerLogin } from "../fleet/broker/with-broker.ts";

@@ -2,7 +2,7 @@ import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/comma
 import { didYouMean } from "../../core/config/config-error.ts";
 import { parse } from "../../core/config/schema.ts";
 import { count } from "../../platform/text/count.ts";
-import { type CatalogEntry, TABLE_NAME } from "../../services/apps/format/catalog.ts";
+import { type CatalogEntry, TABLE_NAME } from "../../protocol/apps/catalog.ts";
 import { findEntry } from "../apps/deploy.ts";
 import { key } from "../apps/keys.ts";
 import { type Session, withSession } from "../apps/session.ts";

@@ -19,10 +19,10 @@ import {
   type Release,
   type ReleaseTable,
   ROWS_BYTES_MAX,
-} from "../../services/apps/format/release.ts";
-import { packRows } from "../../services/apps/format/rows-blob.ts";
-import { ruleMatches } from "../../services/fleet/document/desired-state.ts";
-import { CONDITIONS } from "../../services/fleet/document/fleet-document.ts";
+} from "../../protocol/apps/release.ts";
+import { packRows } from "../../protocol/apps/rows-blob.ts";
+import { ruleMatches } from "../../protocol/documents/desired-state.ts";
+import { CONDITIONS } from "../../protocol/documents/fleet-document.ts";
 import { ANY_ARCHITECTURE } from "../apps/contents.ts";
 import type { PublishedApp } from "../apps/published-app.ts";
 import type { Session } from "../apps/session.ts";

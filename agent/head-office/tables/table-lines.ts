@@ -2,13 +2,8 @@ import { UsageError } from "../../cli/command.ts";
 import { convertRows, describeRow, Faults } from "../../cli/tables/convert-rows.ts";
 import { placeOf, type Source, type ValueType } from "../../cli/tables/source.ts";
 import { parse } from "../../core/config/schema.ts";
-import {
-  type Column,
-  ROWS_BYTES_MAX,
-  TABLE_SCHEMA,
-  type TableSchema,
-} from "../../services/apps/format/release.ts";
-import { ROW_BYTES_MAX } from "../../services/apps/format/rows-blob.ts";
+import { type Column, ROWS_BYTES_MAX, TABLE_SCHEMA, type TableSchema } from "../../protocol/apps/release.ts";
+import { ROW_BYTES_MAX } from "../../protocol/apps/rows-blob.ts";
 import { formatValues, type Value } from "../apps/table-lists.ts";
 import type { Layout } from "./table-schema.ts";
 

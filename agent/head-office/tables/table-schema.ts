@@ -9,7 +9,7 @@ import type { SqliteWasm } from "../../core/store/engine/sqlite-wasm.ts";
 import { readSqlShape, splitStatements } from "../../core/store/sql/sql-shape.ts";
 import { tokenizeSql } from "../../core/store/sql/sql-tokens.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import type { TableSchema } from "../../services/apps/format/release.ts";
+import type { TableSchema } from "../../protocol/apps/release.ts";
 
 /** Decides a published table's columns. All functions throw a `UsageError` for bad input. */
 

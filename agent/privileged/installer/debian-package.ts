@@ -1,8 +1,8 @@
 import { execFile } from "node:child_process";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import type { Manifest } from "../../services/fleet/artifact.ts";
-import type { Installed, InstalledRelease } from "../../services/fleet/artifact-policy.ts";
+import type { Manifest } from "../../protocol/artifacts/artifact.ts";
+import type { Installed, InstalledRelease } from "../../protocol/artifacts/artifact-policy.ts";
 
 /** Root may run apt at any time, so the installer compares its records with dpkg's before it reports them. */
 

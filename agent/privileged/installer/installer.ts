@@ -7,8 +7,8 @@ import { type Directory, syncDirectory } from "../../platform/files/directory.ts
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { Manifest, OpenArtifact } from "../../services/fleet/artifact.ts";
-import { checkOrder } from "../../services/fleet/artifact-policy.ts";
+import type { Manifest, OpenArtifact } from "../../protocol/artifacts/artifact.ts";
+import { checkOrder } from "../../protocol/artifacts/artifact-policy.ts";
 import {
   advance,
   begin,

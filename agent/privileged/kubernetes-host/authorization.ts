@@ -1,4 +1,4 @@
-import { CLUSTER_ROLES, groupOf } from "../../services/kubernetes/authority.ts";
+import { CLUSTER_ROLES, groupOf } from "../../protocol/kubernetes/authority.ts";
 import type { RevokedPerson } from "../../services/kubernetes/box-spec.ts";
 import { describeStaleness } from "../../services/kubernetes/kubeconfig-stamp.ts";
 

@@ -17,7 +17,7 @@ import {
   buildKubeconfig,
   deriveServiceAccountKey,
   KubernetesAuthority,
-} from "../../services/kubernetes/authority.ts";
+} from "../../protocol/kubernetes/authority.ts";
 import {
   CONTROLLERS,
   IMAGES_DIRECTORY,

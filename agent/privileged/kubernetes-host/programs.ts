@@ -1,5 +1,5 @@
 import { POD_BRIDGE } from "../../core/discovery/served-networks.ts";
-import { deriveMetricsLogin, type Subject, secretKeyId } from "../../services/kubernetes/authority.ts";
+import { deriveMetricsLogin, type Subject, secretKeyId } from "../../protocol/kubernetes/authority.ts";
 import {
   apiServiceAddressOf,
   bridgeAddressOf,

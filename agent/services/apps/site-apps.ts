@@ -10,16 +10,6 @@ import type { Context } from "../../platform/async/context.ts";
 import type { Task } from "../../platform/async/scope.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, unlessInvalid } from "../../platform/trivet-error.ts";
-import { readTrust } from "../fleet/artifact-policy.ts";
-import { refused, TOO_LARGE } from "../fleet/document/fleet-document.ts";
-import { REGISTRY_LOGIN, unseal, unwrapSealingKeys } from "../fleet/sealing.ts";
-import { formatKeyLine, idOfKey, keyOfLine } from "../fleet/signature.ts";
-import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../fleet/site/apps-link.ts";
-import { changeProblem } from "../fleet/site/change-problems.ts";
-import { CATALOG, FLEET_OBJECTS } from "../fleet/site/fleet-objects.ts";
-import { hashDocument } from "../fleet/site/fleet-report.ts";
-import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
-import { Login } from "../update/web.ts";
 import {
   type AppDocument,
   digestOf,
@@ -27,8 +17,8 @@ import {
   parseAppDocument,
   rankOf,
   targetOf,
-} from "./format/app-document.ts";
-import { type PlainAppReport, REASON_LENGTH_MAX, signAppReport } from "./format/app-report.ts";
+} from "../../protocol/apps/app-document.ts";
+import { type PlainAppReport, REASON_LENGTH_MAX, signAppReport } from "../../protocol/apps/app-report.ts";
 import {
   APPS_MAX,
   type Catalog,
@@ -36,8 +26,18 @@ import {
   openCatalog,
   parseCatalog,
   repositoryUrl,
-} from "./format/catalog.ts";
-import type { ReleaseId } from "./format/release.ts";
+} from "../../protocol/apps/catalog.ts";
+import type { ReleaseId } from "../../protocol/apps/release.ts";
+import { readTrust } from "../../protocol/artifacts/artifact-policy.ts";
+import { refused, TOO_LARGE } from "../../protocol/documents/fleet-document.ts";
+import { REGISTRY_LOGIN, unseal, unwrapSealingKeys } from "../../protocol/keys/sealing.ts";
+import { formatKeyLine, idOfKey, keyOfLine } from "../../protocol/keys/signature.ts";
+import { Login } from "../../protocol/link/web.ts";
+import { changeProblem } from "../../protocol/reports/change-problems.ts";
+import { hashDocument } from "../../protocol/reports/report-format.ts";
+import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../fleet/apps-link.ts";
+import { CATALOG, FLEET_OBJECTS } from "../fleet/fleet-objects.ts";
+import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import { AppController } from "./site/app-controller.ts";
 import { APP_KIND, parseState, revisionOf, type SiteApp, TIMEOUT_MS } from "./site/app-state.ts";
 import { findProblems, summarize } from "./site/app-status.ts";

@@ -1,6 +1,11 @@
 import type { Loaded } from "../../core/datastore/sql-service.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type Backup, formatBackupTime, holdsDatabase, type RestoredVolume } from "./backup.ts";
+import {
+  type Backup,
+  formatBackupTime,
+  holdsDatabase,
+  type RestoredVolume,
+} from "../../protocol/backups/backup.ts";
 
 /** What a restore by time means. The command uses this to warn the person, and the site to do the work. */
 

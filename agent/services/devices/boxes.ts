@@ -1,6 +1,5 @@
 import type { Bus } from "../../core/bus/bus.ts";
-import type { Account } from "../../core/store/data/stream.ts";
-import { sizeOf } from "../../core/store/data/stream.ts";
+import { type Account, sizeOf } from "../../core/store/data/stream.ts";
 import { ACCOUNT } from "../../core/store/data/stream-request.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { bool, bytes, list, nullable, text, uint, union } from "../../platform/encoding/codec.ts";

@@ -1,13 +1,13 @@
 import type { StreamService } from "../../core/datastore/stream-service.ts";
-import type {
-  Account,
-  Exceeded,
-  NewMessage,
-  ReaderUpdate,
-  StepResult,
-  Will,
+import {
+  type Account,
+  type Exceeded,
+  type NewMessage,
+  type ReaderUpdate,
+  type StepResult,
+  sizeOf,
+  type Will,
 } from "../../core/store/data/stream.ts";
-import { sizeOf } from "../../core/store/data/stream.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import { bool, list, struct, text, uint } from "../../platform/encoding/codec.ts";
 import { errorTraits } from "../../platform/errors.ts";

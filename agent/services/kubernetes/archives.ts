@@ -3,6 +3,7 @@ import { watch } from "node:fs";
 import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { unlessMissing } from "../../platform/files/directory.ts";
+import { isArchiveName } from "../../protocol/kubernetes/names.ts";
 import { IMAGES_DIRECTORY } from "./box-layout.ts";
 
 /** A file with images, as `docker save` writes it. */
@@ -11,11 +12,6 @@ interface Archive {
   /** Changes whenever the file changes. */
   readonly stamp: string;
   readonly mtimeMs: number;
-}
-
-/** True for a tar file, compressed or not. Hidden files do not count, because rsync uses a hidden name while it copies a file. */
-export function isArchiveName(name: string): boolean {
-  return /^[^./][^/]*\.(?:tar|tar\.gz|tgz)$/.test(name);
 }
 
 /** Lists the archives in `IMAGES_DIRECTORY`, oldest first. */

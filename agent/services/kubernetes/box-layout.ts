@@ -107,6 +107,3 @@ export type ProgramName = (typeof PROGRAMS)[number];
 /** The add-ons that the program `addons` implements. The others run as pods. */
 export const PROGRAM_ADDONS = ["network-policy", "metrics", "load-balancer", "devices"] as const;
 export type ProgramAddon = (typeof PROGRAM_ADDONS)[number];
-
-/** One label of a DNS name (RFC 1123 2.1), in lower case. */
-export const NODE_NAME = /^[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?$/;

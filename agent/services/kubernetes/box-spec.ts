@@ -4,17 +4,10 @@ import { isOverlapping, isPodRange, isServiceRange } from "../../core/config/add
 import { integer, NAME, object, type Parsed, parse, text } from "../../core/config/schema.ts";
 import { isAddress, isHostEntry, isHostName } from "../../core/config/setting-kind.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { REPOSITORY_ACCESS } from "../backup/restic.ts";
+import { REPOSITORY_ACCESS } from "../../protocol/backups/restic.ts";
+import { NODE_NAME } from "../../protocol/kubernetes/names.ts";
 import { LOG_QUERY } from "../logs/log-search.ts";
-import {
-  COPY_NAME,
-  NODE_NAME,
-  PAUSE_MS_MAX,
-  PORTS,
-  PROGRAM_ADDONS,
-  PROGRAMS,
-  SUBNET_MAX,
-} from "./box-layout.ts";
+import { COPY_NAME, PAUSE_MS_MAX, PORTS, PROGRAM_ADDONS, PROGRAMS, SUBNET_MAX } from "./box-layout.ts";
 
 /**
  * Kubernetes on a box has two halves. The unprivileged agent (`node/`) decides what should run. A root program (`host/`) applies that, and

@@ -1,5 +1,5 @@
 import { createHash } from "node:crypto";
-import { groupOf } from "./authority.ts";
+import { groupOf } from "../../protocol/kubernetes/authority.ts";
 import type { RevokedPerson } from "./box-spec.ts";
 
 /**

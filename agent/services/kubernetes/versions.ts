@@ -9,12 +9,6 @@ interface VersionedBox {
   readonly minor?: number;
 }
 
-/** Returns the minor version of a Kubernetes release or package, such as 34 for `v1.34.3`, or null. */
-export function minorOf(version: string): number | null {
-  const [, minor] = /^v?1\.(\d+)\./.exec(version) ?? [];
-  return minor === undefined ? null : Number(minor);
-}
-
 /** Returns why a new box with this minor version must not start Kubernetes beside `boxes`, or null if it may. */
 export function findSkew(boxes: readonly VersionedBox[], minor: number): Problem | null {
   const other = boxes.find((box) => Math.abs((box.minor ?? minor) - minor) > 1);

@@ -6,7 +6,7 @@ import { pauseAtMost } from "../../platform/clock.ts";
 import { Budget } from "../../platform/limits/budget.ts";
 import type { LoggedLine } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { NODE_NAME } from "../kubernetes/box-layout.ts";
+import { NODE_NAME } from "../../protocol/kubernetes/names.ts";
 import { searchAgentLog } from "./agent-log.ts";
 import { grep } from "./grep.ts";
 import {

@@ -8,10 +8,16 @@ import { AGAIN, Backoff, retry } from "../../platform/async/retry.ts";
 import { pause } from "../../platform/clock.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { hashFile } from "../fleet/artifact.ts";
-import type { SoftwareEntry } from "../fleet/document/fleet-document.ts";
+import { hashFile } from "../../protocol/artifacts/artifact.ts";
+import type { SoftwareEntry } from "../../protocol/documents/fleet-document.ts";
+import {
+  downloadFailed,
+  openUrl,
+  PROGRESS_BYTES,
+  showUrl,
+  type WebOptions,
+} from "../../protocol/link/web.ts";
 import { LEFT_FREE_BYTES } from "./transaction.ts";
-import { downloadFailed, openUrl, PROGRESS_BYTES, showUrl, type WebOptions } from "./web.ts";
 
 /** What a box announces about one artifact. `queued` means that the box wants the artifact and offers to download it. */
 export interface CachedFile {

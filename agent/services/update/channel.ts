@@ -1,11 +1,11 @@
 import type { Settings } from "../../core/config/settings.ts";
-import { readTrust } from "../fleet/artifact-policy.ts";
-import { parseChannel } from "../fleet/document/channel-document.ts";
-import { DOCUMENT_BYTES_MAX, refused } from "../fleet/document/fleet-document.ts";
-import { formatVersion } from "../fleet/document/format-version.ts";
-import { findSigners, verifySigned } from "../fleet/signature.ts";
+import { readTrust } from "../../protocol/artifacts/artifact-policy.ts";
+import { parseChannel } from "../../protocol/documents/channel-document.ts";
+import { DOCUMENT_BYTES_MAX, refused } from "../../protocol/documents/fleet-document.ts";
+import { formatVersion } from "../../protocol/documents/format-version.ts";
+import { findSigners, verifySigned } from "../../protocol/keys/signature.ts";
+import { openUrl, type WebContext } from "../../protocol/link/web.ts";
 import { changeState, type StateStore } from "./site-state.ts";
-import { openUrl, type WebContext } from "./web.ts";
 
 interface ChannelOptions extends WebContext {
   readonly objects: StateStore;

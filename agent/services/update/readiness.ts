@@ -6,9 +6,9 @@ import { parseScoreNote } from "../../core/placement/score-note.ts";
 import type { AgentStatus, MemberStatus } from "../../core/status/agent-status.ts";
 import { announcedProblems, findPreventing, summarize } from "../../core/status/node-problems.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { Manifest } from "../fleet/artifact.ts";
+import type { Manifest } from "../../protocol/artifacts/artifact.ts";
+import { KUBERNETES_PACKAGE, minorOf } from "../../protocol/kubernetes/names.ts";
 import type { BoxReport } from "../kubernetes/report.ts";
-import { minorOf } from "../kubernetes/versions.ts";
 
 /** Pure decisions about whether a box may be updated now. */
 
@@ -56,8 +56,6 @@ export function mustMoveVote({ node, members }: AgentStatus, peers: Peers): bool
   const others = members.filter(({ nodeId }) => nodeId !== node.id);
   return others.every(({ role }) => role === "learner") && others.some(mayVote);
 }
-
-export const KUBERNETES_PACKAGE = "trivet-kubernetes";
 
 /** Returns the minor version of Kubernetes in an artifact, or null. A system names its version in a file, as a package does. */
 function minorIn({ name, version, files }: Pick<Manifest, "name" | "version" | "files">): number | null {

@@ -1,9 +1,9 @@
 import { type Problem, worstFirst } from "../../core/status/problems.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
-import { PATCHES } from "../fleet/artifact.ts";
-import type { Installed } from "../fleet/artifact-policy.ts";
-import { type ChangeProblemId, changeProblem, isWait } from "../fleet/site/change-problems.ts";
-import type { SoftwareReport } from "../fleet/site/report-format.ts";
+import { PATCHES } from "../../protocol/artifacts/artifact.ts";
+import type { Installed } from "../../protocol/artifacts/artifact-policy.ts";
+import { type ChangeProblemId, changeProblem, isWait } from "../../protocol/reports/change-problems.ts";
+import type { SoftwareReport } from "../../protocol/reports/report-format.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import { type Failure, SETTINGS_RELEASE, type SiteState } from "./site-state.ts";
 

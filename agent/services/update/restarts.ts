@@ -6,7 +6,7 @@ import type { Context } from "../../platform/async/context.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { findAddressOwner } from "../failover/address-probe.ts";
 import type { FailoverStatus } from "../failover/failure-detector.ts";
-import type { FleetStatus } from "../fleet/site/fleet-service.ts";
+import type { FleetStatus } from "../fleet/fleet-service.ts";
 import type { KubernetesReport } from "../kubernetes/report.ts";
 import type { InstallRequest } from "./transaction.ts";
 import type { TurnInstaller, TurnTransaction } from "./turn.ts";

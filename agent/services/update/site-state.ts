@@ -1,7 +1,7 @@
 import { isDeepStrictEqual } from "node:util";
 import { type ObjectsService, retryConflict } from "../../core/datastore/objects-service.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
-import type { SoftwareEntry } from "../fleet/document/fleet-document.ts";
+import type { SoftwareEntry } from "../../protocol/documents/fleet-document.ts";
 
 /** The site-wide state of updates. It is one object in the store, which boxes change by compare-and-swap. */
 export interface SiteState {

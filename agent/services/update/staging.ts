@@ -3,11 +3,11 @@ import type { Settings } from "../../core/config/settings.ts";
 import type { Task } from "../../platform/async/scope.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { hashFile, type Manifest, openArtifact, verifyFiles } from "../fleet/artifact.ts";
-import { checkArtifact, readTrust } from "../fleet/artifact-policy.ts";
+import { hashFile, type Manifest, openArtifact, verifyFiles } from "../../protocol/artifacts/artifact.ts";
+import { checkArtifact, readTrust } from "../../protocol/artifacts/artifact-policy.ts";
+import type { WebContext } from "../../protocol/link/web.ts";
 import type { ArtifactCache } from "./artifact-cache.ts";
 import type { Release, Wanted } from "./site-state.ts";
-import type { WebContext } from "./web.ts";
 
 /** An artifact that is on this box, and whose signature and checksums are valid. */
 export interface Staged {

@@ -1,5 +1,10 @@
-import { type Manifest, PATCHES } from "../fleet/artifact.ts";
-import { asRemoved, type Installed, type InstalledRelease, releaseAfter } from "../fleet/artifact-policy.ts";
+import { type Manifest, PATCHES } from "../../protocol/artifacts/artifact.ts";
+import {
+  asRemoved,
+  type Installed,
+  type InstalledRelease,
+  releaseAfter,
+} from "../../protocol/artifacts/artifact-policy.ts";
 
 /**
  * The state of one installation. Only the functions in this file change it, and it is stored durably before each step. After a power cut

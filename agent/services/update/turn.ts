@@ -3,8 +3,8 @@ import { Backoff } from "../../platform/async/retry.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { randomHex } from "../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import { PATCHES } from "../fleet/artifact.ts";
-import type { Installed } from "../fleet/artifact-policy.ts";
+import { PATCHES } from "../../protocol/artifacts/artifact.ts";
+import type { Installed } from "../../protocol/artifacts/artifact-policy.ts";
 import {
   findFailure,
   type Release,

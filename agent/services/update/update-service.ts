@@ -3,8 +3,8 @@ import type { AgentStatus } from "../../core/status/agent-status.ts";
 import type { Problem } from "../../core/status/problems.ts";
 import type { Service } from "../../core/status/service.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
-import type { Rule } from "../fleet/document/fleet-document.ts";
-import type { SiteFleet } from "../fleet/site/fleet-site.ts";
+import type { Rule } from "../../protocol/documents/fleet-document.ts";
+import type { SiteFleet } from "../fleet/fleet-site.ts";
 import type { NodeUpdates, UpdateReport } from "./report.ts";
 import type { Updater, UpdaterOptions } from "./updater.ts";
 

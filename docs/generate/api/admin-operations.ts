@@ -4,7 +4,7 @@ import { HARDWARE_PARTS } from "../../../agent/core/placement/measure/hardware.t
 import { DEFAULT_SHARE, type RecordedAccess, ROLES } from "../../../agent/core/security/access-tokens.ts";
 import type { SettingShown } from "../../../agent/core/startup/live-settings.ts";
 import { SEVERITIES } from "../../../agent/core/status/problem-kinds.ts";
-import type { AppSummary } from "../../../agent/services/fleet/site/apps-link.ts";
+import type { AppSummary } from "../../../agent/services/fleet/apps-link.ts";
 import type { VolumeList } from "../../../agent/services/kubernetes/report.ts";
 import type { LogBatch } from "../../../agent/services/logs/site-logs.ts";
 import type { RunningAgent } from "../../../agent/services/maintenance.ts";

@@ -1,4 +1,4 @@
-import type { Backup, BackupPart } from "../../../agent/services/backup/backup.ts";
+import type { Backup, BackupPart } from "../../../agent/protocol/backups/backup.ts";
 import { RESTORED_OBJECTS } from "./data-operations.ts";
 import { type Content, ERROR, json, type Operation } from "./operation.ts";
 import {

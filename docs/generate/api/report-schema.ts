@@ -1,6 +1,6 @@
 import { PROBLEM_IDS, SEVERITIES } from "../../../agent/core/status/problem-kinds.ts";
-import type { BoxReport, FleetReport } from "../../../agent/services/fleet/site/report-format.ts";
-import type { ReportedProblem } from "../../../agent/services/fleet/site/reported-problems.ts";
+import type { BoxReport, FleetReport } from "../../../agent/protocol/reports/report-format.ts";
+import type { ReportedProblem } from "../../../agent/protocol/reports/reported-problems.ts";
 import {
   boolean,
   type Fields,

@@ -11,7 +11,7 @@ import type { NodeSummary } from "../../../agent/core/status/node-summaries.ts";
 import type { Problem } from "../../../agent/core/status/problems.ts";
 import type { DevicesReport } from "../../../agent/services/devices/device-broker.ts";
 import type { FailoverReport } from "../../../agent/services/failover/failover.ts";
-import type { FleetStatus } from "../../../agent/services/fleet/site/fleet-service.ts";
+import type { FleetStatus } from "../../../agent/services/fleet/fleet-service.ts";
 import { PROGRAMS } from "../../../agent/services/kubernetes/box-layout.ts";
 import type { BoxReport, KubernetesReport } from "../../../agent/services/kubernetes/report.ts";
 import type { StreamReport } from "../../../agent/services/stream-report.ts";

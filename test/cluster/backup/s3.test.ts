@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { type Test, t } from "tap";
 import { hashAccessToken } from "../../../agent/core/security/access-tokens.ts";
-import { formatBackupTime } from "../../../agent/services/backup/backup.ts";
+import { formatBackupTime } from "../../../agent/protocol/backups/backup.ts";
 import { BACKUP_OPERATIONS } from "../../../docs/generate/api/backup-operations.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";

@@ -8,15 +8,15 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { connectAsync } from "mqtt";
 import { t } from "tap";
+import { parseEnrolment } from "../../../agent/protocol/documents/enrolment.ts";
+import { parseKeyLine } from "../../../agent/protocol/keys/signature.ts";
 import {
   type SentMessage,
   STORED,
   sealBatch,
   sealReceipt,
-} from "../../../agent/services/fleet/private-message.ts";
-import { parseKeyLine } from "../../../agent/services/fleet/signature.ts";
-import { parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+} from "../../../agent/protocol/link/private-message.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import type { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";

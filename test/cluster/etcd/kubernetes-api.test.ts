@@ -17,7 +17,8 @@ import type { AddonContext } from "../../../agent/privileged/addons/addon.ts";
 import { serveMetrics, startMetrics } from "../../../agent/privileged/addons/metrics.ts";
 import { GROUP } from "../../../agent/privileged/addons/metrics-documents.ts";
 import { describeAuthorization } from "../../../agent/privileged/kubernetes-host/authorization.ts";
-import type { Release } from "../../../agent/services/apps/format/release.ts";
+import type { Manifest } from "../../../agent/protocol/apps/manifest.ts";
+import type { Release } from "../../../agent/protocol/apps/release.ts";
 import { AppController } from "../../../agent/services/apps/site/app-controller.ts";
 import { AppObjects } from "../../../agent/services/apps/site/app-objects.ts";
 import { type AppState, changeState } from "../../../agent/services/apps/site/app-state.ts";
@@ -29,7 +30,6 @@ import {
   KubeClient,
   KubeMirror,
   type KubeObject,
-  type Manifest,
 } from "../../../agent/services/kubernetes/node/kube-client.ts";
 import {
   beginMove,

@@ -1,6 +1,6 @@
 import { connectAsync } from "mqtt";
 import t from "tap";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { OwnBrokerDesk } from "./own-broker.ts";

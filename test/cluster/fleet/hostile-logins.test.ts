@@ -8,7 +8,7 @@ import { type Test, t } from "tap";
 import { ROLES } from "../../../agent/core/security/access-tokens.ts";
 import { readPerson } from "../../../agent/head-office/fleet/grants.ts";
 import { usersOf } from "../../../agent/head-office/gate/user-name.ts";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { Office } from "../../harness/fleet/desk.ts";
 import { parameter } from "../../harness/parameter.ts";
 

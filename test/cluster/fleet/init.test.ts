@@ -9,7 +9,7 @@ import { Ajv } from "ajv";
 import { load } from "js-yaml";
 import { connectAsync } from "mqtt";
 import { t } from "tap";
-import type { FleetDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
+import type { FleetDocument } from "../../../agent/protocol/documents/fleet-document.ts";
 import { FleetServer } from "../../harness/fleet/fleet-server.ts";
 import { LocalSite, WAIT_MS } from "../../harness/fleet/local-site.ts";
 import { projectPath } from "../../harness/project.ts";

@@ -7,12 +7,11 @@ import { FleetBroker } from "../../../agent/head-office/fleet/broker/fleet-broke
 import { readPublished } from "../../../agent/head-office/fleet/broker/published.ts";
 import { knownFleet } from "../../../agent/head-office/fleet/directory/fleet-file.ts";
 import { Resender } from "../../../agent/head-office/fleet/rollout/resender.ts";
-import { signDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
-import { idOfKey, parseSigningKey } from "../../../agent/services/fleet/signature.ts";
-import { changeProblem } from "../../../agent/services/fleet/site/change-problems.ts";
-import { hashDocument } from "../../../agent/services/fleet/site/fleet-report.ts";
-import type { FleetReport } from "../../../agent/services/fleet/site/report-format.ts";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { signDocument } from "../../../agent/protocol/documents/fleet-document.ts";
+import { idOfKey, parseSigningKey } from "../../../agent/protocol/keys/signature.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
+import { changeProblem } from "../../../agent/protocol/reports/change-problems.ts";
+import { type FleetReport, hashDocument } from "../../../agent/protocol/reports/report-format.ts";
 import { BASE_VERSION, scriptedFleet } from "../../harness/fleet/scripted-fleet.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";

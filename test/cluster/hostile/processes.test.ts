@@ -7,7 +7,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { createServer as createTlsServer } from "node:tls";
 import { type Test, t } from "tap";
 import { encodeAnnouncement } from "../../../agent/core/discovery/announcement.ts";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE } from "../../harness/bundle.ts";

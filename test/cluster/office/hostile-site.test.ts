@@ -1,7 +1,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { ID_LIMIT } from "../../../agent/services/fleet/private-message.ts";
-import { FRAME } from "../../../agent/services/fleet/tunnel/protocol.ts";
+import { ID_LIMIT } from "../../../agent/protocol/link/private-message.ts";
+import { FRAME } from "../../../agent/protocol/tunnel/frames.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { Company, ENGINES } from "../../harness/fleet/company.ts";
 import { WAIT_MS } from "../../harness/fleet/desk.ts";

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { ID_LIMIT } from "../../../agent/services/fleet/private-message.ts";
+import { ID_LIMIT } from "../../../agent/protocol/link/private-message.ts";
 import { Company, ENGINES } from "../../harness/fleet/company.ts";
 import { WAIT_MS } from "../../harness/fleet/desk.ts";
 import { changesOf, Thief } from "../../harness/fleet/thief.ts";

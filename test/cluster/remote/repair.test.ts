@@ -1,9 +1,9 @@
 import { cp, readFile, writeFile } from "node:fs/promises";
 import { connectAsync } from "mqtt";
 import { type Test, t } from "tap";
-import { signJson } from "../../../agent/services/fleet/signature.ts";
-import { parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { parseEnrolment } from "../../../agent/protocol/documents/enrolment.ts";
+import { signJson } from "../../../agent/protocol/keys/signature.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { AgentProcess } from "../../harness/agent-process.ts";
 import { Office, Till, WAIT_MS } from "../../harness/fleet/desk.ts";
 import { freePorts } from "../../harness/free-ports.ts";

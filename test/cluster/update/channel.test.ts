@@ -1,7 +1,7 @@
 import { copyFile, readFile, writeFile } from "node:fs/promises";
 import { t } from "tap";
-import { parseChannel } from "../../../agent/services/fleet/document/channel-document.ts";
-import { desiredState } from "../../../agent/services/fleet/document/desired-state.ts";
+import { parseChannel } from "../../../agent/protocol/documents/channel-document.ts";
+import { desiredState } from "../../../agent/protocol/documents/desired-state.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { LocalSite } from "../../harness/fleet/local-site.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";

@@ -1,10 +1,10 @@
 import { mkdir, mkdtemp, readFile, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
-import { type Backup, backupArguments, DATABASE } from "../../../agent/services/backup/backup.ts";
-import { type Repository, repositoriesOf } from "../../../agent/services/backup/repository.ts";
-import { type ResticOptions, runRestic } from "../../../agent/services/backup/restic.ts";
-import { parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
+import { type Backup, backupArguments, DATABASE } from "../../../agent/protocol/backups/backup.ts";
+import { type Repository, repositoriesOf } from "../../../agent/protocol/backups/repository.ts";
+import { type ResticOptions, runRestic } from "../../../agent/protocol/backups/restic.ts";
+import { parseEnrolment } from "../../../agent/protocol/documents/enrolment.ts";
 import { type Desk, WAIT_MS } from "./desk.ts";
 
 /** Whoever has a site's card. It uses the site's repositories as a box does, but a test chooses the contents and the times. */

@@ -9,7 +9,7 @@ import { connectAsync } from "mqtt";
 import type { Test } from "tap";
 import type { SiteView } from "../../../agent/head-office/database/reports/views.ts";
 import { readSqliteFile } from "../../../agent/head-office/database/sqlite-file.ts";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { KILL_WITH_PARENT } from "../agent-place.ts";
 import type { AgentProcess } from "../agent-process.ts";
 import { BUNDLE } from "../bundle.ts";

@@ -1,4 +1,4 @@
-import type { FleetSiteOptions } from "../../../agent/services/fleet/site/fleet-site.ts";
+import type { FleetSiteOptions } from "../../../agent/services/fleet/fleet-site.ts";
 import { MemoryDirectory } from "../memory-directory.ts";
 
 function none(): never {

@@ -1,4 +1,4 @@
-import type { Manifest } from "../../../agent/services/fleet/artifact.ts";
+import type { Manifest } from "../../../agent/protocol/artifacts/artifact.ts";
 import type { InstallRequest } from "../../../agent/services/update/transaction.ts";
 
 export const DESCRIPTION: Omit<Manifest, "files"> = {

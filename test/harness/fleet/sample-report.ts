@@ -1,5 +1,5 @@
 import { createHash } from "node:crypto";
-import type { BoxReport, FleetReport } from "../../../agent/services/fleet/site/report-format.ts";
+import type { BoxReport, FleetReport } from "../../../agent/protocol/reports/report-format.ts";
 
 /** The report of a healthy site that has no documents. */
 export const SAMPLE_REPORT: FleetReport = {

@@ -1,16 +1,16 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { connectAsync, type MqttClient } from "mqtt";
 import type { Test } from "tap";
+import { type Enrolment, parseEnrolment } from "../../../agent/protocol/documents/enrolment.ts";
+import { parseKeyLine, signJson } from "../../../agent/protocol/keys/signature.ts";
 import {
   type Batch,
   type Channel,
   openReceipt,
   type Receipt,
   sealBatch,
-} from "../../../agent/services/fleet/private-message.ts";
-import { parseKeyLine, signJson } from "../../../agent/services/fleet/signature.ts";
-import { type Enrolment, parseEnrolment } from "../../../agent/services/fleet/site/enrolment.ts";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+} from "../../../agent/protocol/link/private-message.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { until } from "../until.ts";
 import { type Desk, WAIT_MS } from "./desk.ts";
 

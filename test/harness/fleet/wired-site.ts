@@ -10,8 +10,8 @@ import type { Answer } from "../../../agent/head-office/database/rows/doubles.ts
 import { problemOf, SiteStream } from "../../../agent/head-office/database/site-stream.ts";
 import { openSqliteFile } from "../../../agent/head-office/database/sqlite-file.ts";
 import { FORMAT } from "../../../agent/platform/encoding/format.ts";
-import { type Batch, STORED } from "../../../agent/services/fleet/private-message.ts";
-import { ValueReader } from "../../../agent/services/fleet/site/value-reader.ts";
+import { type Batch, STORED } from "../../../agent/protocol/link/private-message.ts";
+import { ValueReader } from "../../../agent/services/fleet/value-reader.ts";
 import { Postgres } from "../postgres.ts";
 import { load } from "../store/load-database.ts";
 import { commandEntry, StoreNode, timeOf } from "../store/store-node.ts";

@@ -13,7 +13,7 @@ import { Services } from "../../../agent/core/status/service.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { ClusterStream } from "../../../agent/services/cluster-stream.ts";
-import { FleetService } from "../../../agent/services/fleet/site/fleet-service.ts";
+import { FleetService } from "../../../agent/services/fleet/fleet-service.ts";
 import { OPERATIONS } from "../../../docs/generate/api/groups.ts";
 import { start, statusOf, talk } from "../../harness/api/api-fixture.ts";
 import { noDatabase } from "../../harness/api/no-database.ts";

@@ -5,8 +5,8 @@ import { join } from "node:path";
 import { Readable } from "node:stream";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
-import { buildArtifact, openArtifact, writeArtifact } from "../../../agent/services/fleet/artifact.ts";
-import { parseTrustedKey, signWith, verifySigned } from "../../../agent/services/fleet/signature.ts";
+import { buildArtifact, openArtifact, writeArtifact } from "../../../agent/protocol/artifacts/artifact.ts";
+import { parseTrustedKey, signWith, verifySigned } from "../../../agent/protocol/keys/signature.ts";
 import { DESCRIPTION } from "../../harness/fleet/sample-release.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
 

@@ -13,9 +13,10 @@ import { FleetBroker } from "../../../agent/head-office/fleet/broker/fleet-broke
 import type { Fleet } from "../../../agent/head-office/fleet/directory/fleet-file.ts";
 import { Repository } from "../../../agent/head-office/fleet/registry.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
-import type { BrokerAccess } from "../../../agent/services/fleet/broker-stream.ts";
-import { fleetTopics, Uplink } from "../../../agent/services/fleet/site/uplink.ts";
-import { openUrl } from "../../../agent/services/update/web.ts";
+import type { BrokerAccess } from "../../../agent/protocol/link/broker-stream.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
+import { openUrl } from "../../../agent/protocol/link/web.ts";
+import { Uplink } from "../../../agent/services/fleet/uplink.ts";
 import {
   type Attack,
   CONNACK,

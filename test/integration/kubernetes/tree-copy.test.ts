@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { type Test, t } from "tap";
 import { Tally } from "../../../agent/privileged/kubernetes-host/volumes/tally.ts";
 import { sizeOfTree, TreeCopy } from "../../../agent/privileged/kubernetes-host/volumes/tree-copy.ts";
-import { restoreDirectory, runRestic } from "../../../agent/services/backup/restic.ts";
+import { restoreDirectory, runRestic } from "../../../agent/protocol/backups/restic.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { needPrograms, pathOf } from "../../harness/programs.ts";

@@ -1,6 +1,5 @@
 import { COMMAND } from "../../../agent/core/store/command.ts";
-import type { CommandResult, StoreEntry } from "../../../agent/core/store/data/types.ts";
-import { isBatchOf } from "../../../agent/core/store/data/types.ts";
+import { type CommandResult, isBatchOf, type StoreEntry } from "../../../agent/core/store/data/types.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { runQuery } from "../../harness/store/query.ts";
 import { applyAll, batchOf, ENDLESS, type StoreNode } from "../../harness/store/store-node.ts";

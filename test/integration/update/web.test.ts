@@ -1,7 +1,7 @@
 import { writeFile } from "node:fs/promises";
 import { text } from "node:stream/consumers";
 import { t } from "tap";
-import { openUrl } from "../../../agent/services/update/web.ts";
+import { openUrl } from "../../../agent/protocol/link/web.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { needPrograms } from "../../harness/programs.ts";

@@ -1,6 +1,9 @@
 import { createHash } from "node:crypto";
-import type { SnapshotFileName, SnapshotManifest } from "../../../agent/core/store/data/snapshot.ts";
-import { SNAPSHOT_FILES } from "../../../agent/core/store/data/snapshot.ts";
+import {
+  SNAPSHOT_FILES,
+  type SnapshotFileName,
+  type SnapshotManifest,
+} from "../../../agent/core/store/data/snapshot.ts";
 import type { LogPosition, StoredConfiguration } from "../../../agent/core/store/data/types.ts";
 
 /** The bytes of both files, and their manifest. */

@@ -1,6 +1,6 @@
 import { rm } from "node:fs/promises";
 import { t } from "tap";
-import { type Backup, formatBackupTime } from "../../../agent/services/backup/backup.ts";
+import { type Backup, formatBackupTime } from "../../../agent/protocol/backups/backup.ts";
 import { type Box, eventually, stepsOf } from "../kubernetes/shop.ts";
 import {
   deployPostgres,

@@ -1,5 +1,5 @@
 import { type Test, t } from "tap";
-import { formatBackupTime } from "../../../agent/services/backup/backup.ts";
+import { formatBackupTime } from "../../../agent/protocol/backups/backup.ts";
 import { eventually } from "../kubernetes/shop.ts";
 import { listOf, podSpecOf, workloadOf } from "../kubernetes/workloads.ts";
 import { atSite, openScene, QUICKLY } from "./scene.ts";

@@ -1,7 +1,7 @@
 import { existsSync, readdirSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { formatBackupTime } from "../../../agent/services/backup/backup.ts";
+import { formatBackupTime } from "../../../agent/protocol/backups/backup.ts";
 import { VOLUMES_DIRECTORY } from "../../../agent/services/kubernetes/box-layout.ts";
 import { Volume } from "../box/volume.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";

@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
-import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
+import { deriveSecret, KubernetesAuthority } from "../../../agent/protocol/kubernetes/authority.ts";
 import { reportTime } from "../../harness/time-goal.ts";
 import { type Box, eventually, Shop } from "../kubernetes/shop.ts";
 import { listOf, podSpecOf, serviceOf, workloadOf } from "../kubernetes/workloads.ts";

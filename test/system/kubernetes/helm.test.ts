@@ -2,7 +2,7 @@ import { readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
 import { requireTool } from "../../../agent/privileged/kubernetes-host/run-tool.ts";
-import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
+import { deriveSecret, KubernetesAuthority } from "../../../agent/protocol/kubernetes/authority.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { reportTime } from "../../harness/time-goal.ts";

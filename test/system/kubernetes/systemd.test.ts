@@ -3,7 +3,7 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
-import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
+import { deriveSecret, KubernetesAuthority } from "../../../agent/protocol/kubernetes/authority.ts";
 import { makeKubernetesPackage } from "../../harness/archives.ts";
 import { needPrograms, pathOf } from "../../harness/programs.ts";
 import { reportTime } from "../../harness/time-goal.ts";

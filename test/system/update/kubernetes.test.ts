@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { requireTool } from "../../../agent/privileged/kubernetes-host/run-tool.ts";
-import type { FleetDocument } from "../../../agent/services/fleet/document/fleet-document.ts";
+import type { FleetDocument } from "../../../agent/protocol/documents/fleet-document.ts";
 import { makeKubernetesPackage } from "../../harness/archives.ts";
 import { HeadOffice } from "../../harness/fleet/head-office.ts";
 import { changesIn } from "../../harness/problems.ts";

@@ -1,7 +1,7 @@
 import { readdirSync, readFileSync } from "node:fs";
 import { Validator } from "@seriousme/openapi-schema-validator";
 import { t } from "tap";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { routesOf } from "../../../agent/services/kubernetes/node/routes.ts";
 import { KUBERNETES_OPERATIONS } from "../../../docs/generate/api/admin-operations.ts";
 import { OPERATIONS } from "../../../docs/generate/api/groups.ts";

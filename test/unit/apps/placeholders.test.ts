@@ -1,10 +1,10 @@
 // biome-ignore-all lint/suspicious/noTemplateCurlyInString: these are the placeholders of manifests.
 import { generateKeyPairSync } from "node:crypto";
 import { t } from "tap";
-import { render } from "../../../agent/services/apps/format/placeholders.ts";
-import type { Release, SiteValues } from "../../../agent/services/apps/format/release.ts";
+import { render } from "../../../agent/protocol/apps/placeholders.ts";
+import type { Release, SiteValues } from "../../../agent/protocol/apps/release.ts";
+import { seal, unseal } from "../../../agent/protocol/keys/sealing.ts";
 import { withHashes } from "../../../agent/services/apps/site/app-objects.ts";
-import { seal, unseal } from "../../../agent/services/fleet/sealing.ts";
 
 const { privateKey: key } = generateKeyPairSync("ed25519");
 const TILL = { fleet: "shop", app: "till" };

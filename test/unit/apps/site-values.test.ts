@@ -1,8 +1,8 @@
 // biome-ignore-all lint/suspicious/noTemplateCurlyInString: these are the placeholders of manifests.
 import { t } from "tap";
 import { parseSiteValues } from "../../../agent/head-office/apps/site-values.ts";
-import { render } from "../../../agent/services/apps/format/placeholders.ts";
-import type { Release } from "../../../agent/services/apps/format/release.ts";
+import { render } from "../../../agent/protocol/apps/placeholders.ts";
+import type { Release } from "../../../agent/protocol/apps/release.ts";
 
 /** Returns what the site 0421 makes of the value `a`: as a whole field, and within a text. */
 function atSite(yaml: string): unknown {

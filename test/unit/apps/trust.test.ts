@@ -1,16 +1,16 @@
 import { generateKeyPairSync, type KeyObject } from "node:crypto";
 import { t } from "tap";
+import { accessSecrets, whyDenied } from "../../../agent/protocol/apps/access-secrets.ts";
 import {
   digestOf,
   NOT_INSTALLED,
   openAppDocument,
   rankOf,
   signAppDocument,
-} from "../../../agent/services/apps/format/app-document.ts";
-import type { CatalogEntry } from "../../../agent/services/apps/format/catalog.ts";
+} from "../../../agent/protocol/apps/app-document.ts";
+import type { CatalogEntry } from "../../../agent/protocol/apps/catalog.ts";
+import { formatKeyLine } from "../../../agent/protocol/keys/signature.ts";
 import { parseState, revisionOf } from "../../../agent/services/apps/site/app-state.ts";
-import { accessSecrets, whyDenied } from "../../../agent/services/apps/site/app-tokens.ts";
-import { formatKeyLine } from "../../../agent/services/fleet/signature.ts";
 
 const newKey = () => generateKeyPairSync("ed25519").privateKey;
 const [artifactKey, teamKey, fleetKey] = [newKey(), newKey(), newKey()];

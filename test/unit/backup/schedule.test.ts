@@ -6,7 +6,7 @@ import type { ObjectChange, ObjectsService } from "../../../agent/core/datastore
 import type { StoredObject } from "../../../agent/core/store/data/objects.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { BackupSource } from "../../../agent/services/backup/backup.ts";
+import type { BackupSource } from "../../../agent/protocol/backups/backup.ts";
 import { Ledger } from "../../../agent/services/backup/site/ledger.ts";
 import { Schedule } from "../../../agent/services/backup/site/schedule.ts";
 import { Turn } from "../../../agent/services/backup/site/turn.ts";

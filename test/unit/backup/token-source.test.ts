@@ -3,7 +3,7 @@ import { basename, join } from "node:path";
 import { t } from "tap";
 import { LINEAGE_KEY, unpackedPath } from "../../../agent/core/store/data/saved-objects.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { Backup } from "../../../agent/services/backup/backup.ts";
+import type { Backup } from "../../../agent/protocol/backups/backup.ts";
 import { findTokenSource } from "../../../agent/services/backup/site/token-source.ts";
 
 const directory = t.testdir();

@@ -6,15 +6,15 @@ import {
   openSealedValues,
   sealValue,
   signDocument,
-} from "../../../agent/services/fleet/document/fleet-document.ts";
-import { formatKeyLine, signJson } from "../../../agent/services/fleet/signature.ts";
+} from "../../../agent/protocol/documents/fleet-document.ts";
+import { formatKeyLine, signJson } from "../../../agent/protocol/keys/signature.ts";
+import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import {
   admit,
   type Documents,
   parseStoredFleet,
   type StoredFleet,
-} from "../../../agent/services/fleet/site/admission.ts";
-import { fleetTopics } from "../../../agent/services/fleet/site/uplink.ts";
+} from "../../../agent/services/fleet/admission.ts";
 
 const toPem = (key: KeyObject): string => String(key.export({ type: "spki", format: "pem" }));
 const [old, next, stranger] = [1, 2, 3].map(() => generateKeyPairSync("ed25519")) as [

@@ -1,9 +1,9 @@
 import { generateKeyPairSync } from "node:crypto";
 import { chmod, readdir, stat } from "node:fs/promises";
 import t from "tap";
-import { sealValue } from "../../../agent/services/fleet/document/fleet-document.ts";
-import { appTexts, storeApps, writeAppFiles } from "../../../agent/services/fleet/site/apps.ts";
-import type { Enrolment } from "../../../agent/services/fleet/site/enrolment.ts";
+import type { Enrolment } from "../../../agent/protocol/documents/enrolment.ts";
+import { sealValue } from "../../../agent/protocol/documents/fleet-document.ts";
+import { appTexts, storeApps, writeAppFiles } from "../../../agent/services/fleet/apps.ts";
 
 const enrolment = {
   ...{ fleet: "shop", site: "0421" },

@@ -5,15 +5,15 @@ import {
   desiredBroker,
   desiredState,
   type SiteDocuments,
-} from "../../../agent/services/fleet/document/desired-state.ts";
+} from "../../../agent/protocol/documents/desired-state.ts";
 import {
   DOCUMENT_BYTES_MAX,
   type FleetDocument,
   openDocument,
   type Rule,
   signDocument,
-} from "../../../agent/services/fleet/document/fleet-document.ts";
-import { formatSignature, signWith } from "../../../agent/services/fleet/signature.ts";
+} from "../../../agent/protocol/documents/fleet-document.ts";
+import { formatSignature, signWith } from "../../../agent/protocol/keys/signature.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const SHOP: FleetDocument = {

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { formatVersion } from "../../../agent/services/fleet/document/format-version.ts";
+import { formatVersion } from "../../../agent/protocol/documents/format-version.ts";
 
 t.test("formatVersion() shows a time as a date, and any other version as it is", async (t) => {
   t.equal(formatVersion(1_798_798_997), "2027-01-01T10:23:17Z");

@@ -6,9 +6,9 @@ import {
   parseOrder,
   signOrder,
   type Theft,
-} from "../../../agent/services/fleet/order.ts";
-import { idOfKey } from "../../../agent/services/fleet/signature.ts";
-import { followSuccessions, signSuccession } from "../../../agent/services/fleet/succession.ts";
+} from "../../../agent/protocol/documents/order.ts";
+import { idOfKey } from "../../../agent/protocol/keys/signature.ts";
+import { followSuccessions, signSuccession } from "../../../agent/protocol/keys/succession.ts";
 
 const newKey = () => generateKeyPairSync("ed25519").privateKey;
 

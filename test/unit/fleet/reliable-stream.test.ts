@@ -6,7 +6,7 @@ import {
   type Segment,
   SILENCE_MS,
   WINDOW,
-} from "../../../agent/services/fleet/tunnel/reliable-stream.ts";
+} from "../../../agent/protocol/tunnel/reliable-stream.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";

@@ -6,8 +6,8 @@ import {
   sentDocument,
 } from "../../../agent/head-office/fleet/rollout/site-progress.ts";
 import { summarizeSite } from "../../../agent/head-office/fleet/show-sites.ts";
-import { parseReport } from "../../../agent/services/fleet/site/report-format.ts";
-import { reportProblems } from "../../../agent/services/fleet/site/reported-problems.ts";
+import { parseReport } from "../../../agent/protocol/reports/report-format.ts";
+import { reportProblems } from "../../../agent/protocol/reports/reported-problems.ts";
 import { SAMPLE_REPORT, sampleBox } from "../../harness/fleet/sample-report.ts";
 
 t.test("reportProblems() leaves out remedies, and figures that keep changing", async (t) => {

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { Rival } from "../../../agent/services/fleet/site/rival.ts";
+import { Rival } from "../../../agent/services/fleet/rival.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
 const box = (id: string, agent: string | null) => ({ id, name: `till-${id}`, isVoter: true, agent });

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { Sightings } from "../../../agent/services/fleet/site/sightings.ts";
+import { Sightings } from "../../../agent/services/fleet/sightings.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
 t.test(

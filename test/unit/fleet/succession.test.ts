@@ -1,8 +1,8 @@
 import { generateKeyPairSync, type KeyObject } from "node:crypto";
 import { t } from "tap";
-import { findThefts, signOrder } from "../../../agent/services/fleet/order.ts";
-import { idOfKey, parseSignedJson, signJson } from "../../../agent/services/fleet/signature.ts";
-import { followSuccessions, isKept, signSuccession } from "../../../agent/services/fleet/succession.ts";
+import { findThefts, signOrder } from "../../../agent/protocol/documents/order.ts";
+import { idOfKey, parseSignedJson, signJson } from "../../../agent/protocol/keys/signature.ts";
+import { followSuccessions, isKept, signSuccession } from "../../../agent/protocol/keys/succession.ts";
 
 const newKey = () => generateKeyPairSync("ed25519").privateKey;
 const [first, second, third, thiefs] = [newKey(), newKey(), newKey(), newKey()];

@@ -3,15 +3,8 @@ import { type Test, t } from "tap";
 import type { RemoteAccess } from "../../../agent/core/config/settings.ts";
 import { pause } from "../../../agent/platform/clock.ts";
 import type { LogFields } from "../../../agent/platform/logger.ts";
-import { idOfKey } from "../../../agent/services/fleet/signature.ts";
-import type { Enrolment } from "../../../agent/services/fleet/site/enrolment.ts";
-import {
-  IDLE_MS,
-  OPENINGS,
-  TUNNELS_MAX,
-  TunnelServer,
-} from "../../../agent/services/fleet/site/tunnel-server.ts";
-import { type Grant, signGrant } from "../../../agent/services/fleet/tunnel/grant.ts";
+import type { Enrolment } from "../../../agent/protocol/documents/enrolment.ts";
+import { idOfKey } from "../../../agent/protocol/keys/signature.ts";
 import {
   FRAME,
   HELLO,
@@ -20,9 +13,11 @@ import {
   secure,
   WELCOME,
   writeMessage,
-} from "../../../agent/services/fleet/tunnel/protocol.ts";
-import { ReliableStream, type Segment } from "../../../agent/services/fleet/tunnel/reliable-stream.ts";
-import { GRANTS_MAX, Revocations } from "../../../agent/services/fleet/tunnel/revocations.ts";
+} from "../../../agent/protocol/tunnel/frames.ts";
+import { type Grant, signGrant } from "../../../agent/protocol/tunnel/grant.ts";
+import { ReliableStream, type Segment } from "../../../agent/protocol/tunnel/reliable-stream.ts";
+import { GRANTS_MAX, Revocations } from "../../../agent/services/fleet/revocations.ts";
+import { IDLE_MS, OPENINGS, TUNNELS_MAX, TunnelServer } from "../../../agent/services/fleet/tunnel-server.ts";
 import { isStale, stampedGroups } from "../../../agent/services/kubernetes/kubeconfig-stamp.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { withoutRemoteAccess } from "../../harness/fleet/no-remote-access.ts";

@@ -9,8 +9,8 @@ import { servedNetworks } from "../../../agent/core/discovery/served-networks.ts
 import { newSuccessorId } from "../../../agent/core/membership/cluster-merge.ts";
 import { provisionalKey } from "../../../agent/core/security/keys/cluster-keys.ts";
 import { describePrograms } from "../../../agent/privileged/kubernetes-host/programs.ts";
-import { deriveSecret, KubernetesAuthority } from "../../../agent/services/kubernetes/authority.ts";
-import { NODE_NAME } from "../../../agent/services/kubernetes/box-layout.ts";
+import { deriveSecret, KubernetesAuthority } from "../../../agent/protocol/kubernetes/authority.ts";
+import { NODE_NAME } from "../../../agent/protocol/kubernetes/names.ts";
 import { type BoxSpec, parseBoxSpec, parseCopyName } from "../../../agent/services/kubernetes/box-spec.ts";
 import {
   assessKubernetes,
@@ -29,8 +29,7 @@ import {
   withoutBox,
   withRetired,
 } from "../../../agent/services/kubernetes/node/roster.ts";
-import type { BoxState } from "../../../agent/services/kubernetes/report.ts";
-import { unhealthy } from "../../../agent/services/kubernetes/report.ts";
+import { type BoxState, unhealthy } from "../../../agent/services/kubernetes/report.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { testRandom } from "../../harness/test-random.ts";
 

@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import { t } from "tap";
 import { DEFAULT_RANGES, isPodRange, isServiceRange } from "../../../agent/core/config/address-range.ts";
 import { describeProblem } from "../../../agent/core/status/problems.ts";
-import { deriveSecret } from "../../../agent/services/kubernetes/authority.ts";
+import { deriveSecret } from "../../../agent/protocol/kubernetes/authority.ts";
 import {
   apiServiceAddressOf,
   bridgeAddressOf,

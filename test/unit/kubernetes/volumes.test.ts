@@ -1,5 +1,5 @@
 import { t } from "tap";
-import type { Backup } from "../../../agent/services/backup/backup.ts";
+import type { Backup } from "../../../agent/protocol/backups/backup.ts";
 import {
   combinePolicies,
   parseClaimPolicy,

@@ -8,8 +8,7 @@ import {
 } from "../../../agent/core/membership/lifecycle/founding.ts";
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
-import type { TestBus } from "../../harness/bus/bus-fixture.ts";
-import { identityOf, nodeIdOf, openTestBus } from "../../harness/bus/bus-fixture.ts";
+import { identityOf, nodeIdOf, openTestBus, type TestBus } from "../../harness/bus/bus-fixture.ts";
 import { testRandom } from "../../harness/test-random.ts";
 import { testScope } from "../../harness/test-scope.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";

@@ -13,13 +13,13 @@ import {
   checkOrder,
   type InstalledRelease,
   releaseAfter,
-} from "../../../agent/services/fleet/artifact-policy.ts";
-import { desiredState, ruleMatches } from "../../../agent/services/fleet/document/desired-state.ts";
+} from "../../../agent/protocol/artifacts/artifact-policy.ts";
+import { desiredState, ruleMatches } from "../../../agent/protocol/documents/desired-state.ts";
 import {
   checkDocument,
   type FleetDocument,
   openDocument,
-} from "../../../agent/services/fleet/document/fleet-document.ts";
+} from "../../../agent/protocol/documents/fleet-document.ts";
 import { planRestart } from "../../../agent/services/update/plan.ts";
 import { planMinorUpgrade, whyOutsideWindow } from "../../../agent/services/update/readiness.ts";
 import { parseState, withFailure } from "../../../agent/services/update/site-state.ts";

@@ -1,6 +1,6 @@
 import { SEVERITIES } from "../../../core/status/problem-kinds.ts";
 import { appOf, atDesk, needsAttention } from "../../../core/status/problems.ts";
-import type { ReportedProblem } from "../../../services/fleet/site/reported-problems.ts";
+import type { ReportedProblem } from "../../../protocol/reports/reported-problems.ts";
 import type { Cause } from "./views.ts";
 
 const NAMED_MAX = 5;

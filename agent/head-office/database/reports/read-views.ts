@@ -1,10 +1,10 @@
 import * as v from "valibot";
 import { atDesk } from "../../../core/status/problems.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
-import type { AppDocument } from "../../../services/apps/format/app-document.ts";
-import { APPS_MAX } from "../../../services/apps/format/catalog.ts";
-import type { FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
-import { PROBLEMS } from "../../../services/fleet/site/reported-problems.ts";
+import type { AppDocument } from "../../../protocol/apps/app-document.ts";
+import { APPS_MAX } from "../../../protocol/apps/catalog.ts";
+import type { FleetDocument } from "../../../protocol/documents/fleet-document.ts";
+import { PROBLEMS } from "../../../protocol/reports/reported-problems.ts";
 import { type AppView, viewApp } from "../../apps/app-view.ts";
 import { type Stage, viewRollout } from "../../fleet/rollout/rollout-view.ts";
 import { type Cell, type Cells, storable, type Transaction } from "../database.ts";

@@ -1,5 +1,5 @@
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
-import type { FleetReport } from "../../../services/fleet/site/report-format.ts";
+import type { FleetReport } from "../../../protocol/reports/report-format.ts";
 import type { Transaction } from "../database.ts";
 import { readValueAt } from "../history.ts";
 

@@ -1,8 +1,8 @@
 import { describeSoftware } from "../../../cli/format-status.ts";
 import { appOf, needsAttention } from "../../../core/status/problems.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
-import type { FleetReport } from "../../../services/fleet/site/report-format.ts";
-import type { ReportedProblem } from "../../../services/fleet/site/reported-problems.ts";
+import type { FleetReport } from "../../../protocol/reports/report-format.ts";
+import type { ReportedProblem } from "../../../protocol/reports/reported-problems.ts";
 import { storable, type Transaction } from "../database.ts";
 import type { SiteEvent } from "../schema.ts";
 

@@ -1,8 +1,7 @@
 import { describeSoftware } from "../../../cli/format-status.ts";
 import type { Problem } from "../../../core/status/problems.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
-import { shortId } from "../../../services/fleet/site/fleet-report.ts";
-import type { FleetReport } from "../../../services/fleet/site/report-format.ts";
+import { type FleetReport, shortId } from "../../../protocol/reports/report-format.ts";
 import { rankOf, type SiteStatus } from "../../fleet/show-sites.ts";
 import { type Cell, type Cells, storable, storableJson, type Transaction } from "../database.ts";
 import { addHistory, type OldVersion } from "../history.ts";

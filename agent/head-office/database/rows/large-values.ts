@@ -7,7 +7,7 @@ import {
   VALUES_MAX,
   type ValuePart,
   type ValueRequest,
-} from "../../../services/fleet/private-message.ts";
+} from "../../../protocol/link/private-message.ts";
 import type { Cells, Transaction } from "../database.ts";
 import type { TableState } from "../site-stream.ts";
 import type { FleetTable } from "./fleet-table.ts";

@@ -1,7 +1,7 @@
 import type { PlainValue, RowChange } from "../../../core/store/data/row-change.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { writeJson } from "../../../platform/encoding/write-json.ts";
-import type { ValuePlace } from "../../../services/fleet/private-message.ts";
+import type { ValuePlace } from "../../../protocol/link/private-message.ts";
 import type { Cells, ColumnType, Transaction } from "../database.ts";
 import type { Source } from "./source.ts";
 import type { RowVersion } from "./stored-row.ts";

@@ -24,7 +24,7 @@ import {
 } from "../../../platform/encoding/codec.ts";
 import { parseJson } from "../../../platform/encoding/parse-json.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
-import { ID_LIMIT, type SentMessage } from "../../../services/fleet/private-message.ts";
+import { ID_LIMIT, type SentMessage } from "../../../protocol/link/private-message.ts";
 
 type Change = RowChange | TableChange;
 

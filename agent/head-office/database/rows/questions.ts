@@ -1,6 +1,6 @@
 import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import { COLUMNS_MAX } from "../../../core/store/stream/capture-sql.ts";
-import type { Batch } from "../../../services/fleet/private-message.ts";
+import type { Batch } from "../../../protocol/link/private-message.ts";
 import type { TableState } from "../site-stream.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";
 import type { FleetTable } from "./fleet-table.ts";

@@ -1,7 +1,7 @@
 import { hash } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
 import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
-import type { Batch } from "../../../services/fleet/private-message.ts";
+import type { Batch } from "../../../protocol/link/private-message.ts";
 import { cascade } from "../keys/cascade.ts";
 import type { Spellings } from "../keys/spellings.ts";
 import { awaitsMarks, type SiteStream, type SiteTransaction, type TableState } from "../site-stream.ts";

@@ -1,7 +1,7 @@
 import type { Column, RowChange, TableChange } from "../../../core/store/data/row-change.ts";
 import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import { count } from "../../../platform/text/count.ts";
-import type { Batch, SentMessage } from "../../../services/fleet/private-message.ts";
+import type { Batch, SentMessage } from "../../../protocol/link/private-message.ts";
 import { storable } from "../database.ts";
 import { PAGE_ROWS } from "../history.ts";
 import { cascade } from "../keys/cascade.ts";

@@ -5,6 +5,8 @@ import { BrokerClient } from "../../../core/bus/broker-client.ts";
 import { systemClock } from "../../../platform/clock.ts";
 import { matchesTopic } from "../../../platform/text/topic-filter.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import type { FleetDocument } from "../../../protocol/documents/fleet-document.ts";
+import { parseTrustedKey } from "../../../protocol/keys/signature.ts";
 import {
   type BrokerAccess,
   describeLinkFault,
@@ -12,12 +14,10 @@ import {
   inParts,
   prepareBrokerStream,
   TOPICS_PER_PACKET,
-} from "../../../services/fleet/broker-stream.ts";
-import type { FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
-import { PRIVATE_BYTES_MAX } from "../../../services/fleet/private-message.ts";
-import { parseTrustedKey } from "../../../services/fleet/signature.ts";
-import { type FleetReport, openReport } from "../../../services/fleet/site/report-format.ts";
-import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
+} from "../../../protocol/link/broker-stream.ts";
+import { PRIVATE_BYTES_MAX } from "../../../protocol/link/private-message.ts";
+import { fleetTopics } from "../../../protocol/link/topics.ts";
+import { type FleetReport, openReport } from "../../../protocol/reports/report-format.ts";
 import type { Fleet } from "../directory/fleet-file.ts";
 import { type Copy, Published } from "./published.ts";
 

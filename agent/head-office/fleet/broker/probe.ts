@@ -1,7 +1,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import type { IClientOptions, IClientPublishOptions } from "mqtt";
 import type { BrokerClient } from "../../../core/bus/broker-client.ts";
-import type { BrokerAccess } from "../../../services/fleet/broker-stream.ts";
+import type { BrokerAccess } from "../../../protocol/link/broker-stream.ts";
 import { connectClient } from "./fleet-broker.ts";
 
 /** How long to wait for something that should happen, and for something that should not. */

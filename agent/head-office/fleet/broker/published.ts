@@ -2,11 +2,11 @@ import type { KeyObject } from "node:crypto";
 import { mkdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { systemErrorCode } from "../../../platform/files/directory.ts";
 import { messageOf, TrivetError, unlessInvalid } from "../../../platform/trivet-error.ts";
-import { type FleetDocument, openDocument } from "../../../services/fleet/document/fleet-document.ts";
-import { parseTrustedKey } from "../../../services/fleet/signature.ts";
-import { hashDocument } from "../../../services/fleet/site/fleet-report.ts";
-import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
-import { openRevocations, type RevocationList } from "../../../services/fleet/tunnel/grant.ts";
+import { type FleetDocument, openDocument } from "../../../protocol/documents/fleet-document.ts";
+import { parseTrustedKey } from "../../../protocol/keys/signature.ts";
+import { fleetTopics } from "../../../protocol/link/topics.ts";
+import { hashDocument } from "../../../protocol/reports/report-format.ts";
+import { openRevocations, type RevocationList } from "../../../protocol/tunnel/grant.ts";
 import { FLEET_FILE, type Fleet } from "../directory/fleet-file.ts";
 
 /** This directory has a copy of each signed message that head office has published, because a broker may lose its retained messages. */

@@ -7,8 +7,8 @@ import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { dump } from "../../../platform/text/format-yaml.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import { checkDocument, type FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
-import { formatVersion } from "../../../services/fleet/document/format-version.ts";
+import { checkDocument, type FleetDocument } from "../../../protocol/documents/fleet-document.ts";
+import { formatVersion } from "../../../protocol/documents/format-version.ts";
 import { toText } from "./fleet-file.ts";
 
 /** The operator's copy of the fleet-wide document. Commands use this file unless they are given another. */

@@ -2,7 +2,7 @@ import { existsSync } from "node:fs";
 import { type JsonSchema, type OverrideSchemaContext, toJsonSchema } from "@valibot/to-json-schema";
 import * as v from "valibot";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
-import { FLEET_DOCUMENT } from "../../../services/fleet/document/fleet-document.ts";
+import { FLEET_DOCUMENT } from "../../../protocol/documents/fleet-document.ts";
 import { toText } from "./fleet-file.ts";
 
 /** The JSON Schema with which editors complete and check the documents in a fleet's directory. */

@@ -5,10 +5,10 @@ import { didYouMean } from "../../../core/config/config-error.ts";
 import { lockDirectory } from "../../../core/membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import type { FleetDocument } from "../../../services/fleet/document/fleet-document.ts";
-import type { ReplacedKey } from "../../../services/fleet/order.ts";
-import { idOfKey, parseTrustedKey } from "../../../services/fleet/signature.ts";
-import type { Grant } from "../../../services/fleet/tunnel/grant.ts";
+import type { FleetDocument } from "../../../protocol/documents/fleet-document.ts";
+import type { ReplacedKey } from "../../../protocol/documents/order.ts";
+import { idOfKey, parseTrustedKey } from "../../../protocol/keys/signature.ts";
+import type { Grant } from "../../../protocol/tunnel/grant.ts";
 
 /** The contents of `fleet.json`, the operator's list of sites in the working directory. It contains no private keys or passwords. */
 export interface Fleet {

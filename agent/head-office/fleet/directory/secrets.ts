@@ -3,8 +3,8 @@ import { existsSync } from "node:fs";
 import { appendFile } from "node:fs/promises";
 import { type FlagSpec, type ParsedArguments, UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
-import { parseSealingKeys } from "../../../services/fleet/sealing.ts";
-import { parseSigningKey } from "../../../services/fleet/signature.ts";
+import { parseSealingKeys } from "../../../protocol/keys/sealing.ts";
+import { parseSigningKey } from "../../../protocol/keys/signature.ts";
 
 /** The private part of a fleet's directory. `trivet fleet init` creates it, and later commands find their keys and passwords in it. */
 export const SECRETS = "secrets";

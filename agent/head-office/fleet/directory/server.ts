@@ -15,7 +15,7 @@ import { parseCertificates } from "../../../core/tls/server-trust.ts";
 import { keyIdOf, signCertificate, toPem } from "../../../core/tls/sign-certificate.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../../platform/listen.ts";
-import { fleetTopics } from "../../../services/fleet/site/uplink.ts";
+import { fleetTopics } from "../../../protocol/link/topics.ts";
 import { type BackupsFile, readBackupsFile } from "../../gate/backup-rights.ts";
 import { parseUser, teamAccount, usersOf } from "../../gate/user-name.ts";
 import { type Fleet, toText } from "./fleet-file.ts";

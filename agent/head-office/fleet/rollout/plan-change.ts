@@ -1,13 +1,13 @@
 import { count } from "../../../platform/text/count.ts";
 import { drawTable } from "../../../platform/text/text-table.ts";
-import { ARCHITECTURES } from "../../../services/fleet/artifact-policy.ts";
+import { ARCHITECTURES } from "../../../protocol/artifacts/artifact-policy.ts";
 import {
   desiredBroker,
   desiredState,
   type Place,
   type SiteDocuments,
-} from "../../../services/fleet/document/desired-state.ts";
-import type { FleetDocument, SoftwareEntry } from "../../../services/fleet/document/fleet-document.ts";
+} from "../../../protocol/documents/desired-state.ts";
+import type { FleetDocument, SoftwareEntry } from "../../../protocol/documents/fleet-document.ts";
 
 const CHANGES_SHOWN = 20;
 const SITES_SHOWN = 3;

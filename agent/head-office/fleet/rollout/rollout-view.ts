@@ -1,5 +1,5 @@
-import { ruleMatches } from "../../../services/fleet/document/desired-state.ts";
-import type { RolloutPlan } from "../../../services/fleet/document/fleet-document.ts";
+import { ruleMatches } from "../../../protocol/documents/desired-state.ts";
+import type { RolloutPlan } from "../../../protocol/documents/fleet-document.ts";
 
 /** Where a site is in a rollout. An `unchanged` site has not been reached yet, or has been returned to what it had. */
 const STAGES = ["failed", "waiting", "offline", "good", "unchanged"] as const;

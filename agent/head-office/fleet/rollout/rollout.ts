@@ -11,7 +11,7 @@ import {
   type FleetDocument,
   type Rule,
   signDocument,
-} from "../../../services/fleet/document/fleet-document.ts";
+} from "../../../protocol/documents/fleet-document.ts";
 
 const ROLLOUT_STEP = object({
   /** A label for the operator, such as `pilots 0007, 0421` or `10 %`. */

@@ -2,10 +2,9 @@ import { basename } from "node:path";
 import type { ProblemId } from "../../../core/status/problem-kinds.ts";
 import { needsAttention } from "../../../core/status/problems.ts";
 import { printable } from "../../../platform/text/text.ts";
-import { isAboutChange, isFailure, isGap, isWait } from "../../../services/fleet/site/change-problems.ts";
-import { hashDocument } from "../../../services/fleet/site/fleet-report.ts";
-import type { FleetReport } from "../../../services/fleet/site/report-format.ts";
-import type { ReportedProblem } from "../../../services/fleet/site/reported-problems.ts";
+import { isAboutChange, isFailure, isGap, isWait } from "../../../protocol/reports/change-problems.ts";
+import { type FleetReport, hashDocument } from "../../../protocol/reports/report-format.ts";
+import type { ReportedProblem } from "../../../protocol/reports/reported-problems.ts";
 import type { PolledSite } from "../broker/fleet-broker.ts";
 import type { Rollout } from "./rollout.ts";
 

@@ -1,4 +1,4 @@
-import { PATCHES } from "../../../services/fleet/artifact.ts";
+import { PATCHES } from "../../../protocol/artifacts/artifact.ts";
 import type { FleetBroker } from "../broker/fleet-broker.ts";
 import type { Copy } from "../broker/published.ts";
 import { Resender } from "./resender.ts";

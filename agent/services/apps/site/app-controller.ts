@@ -2,12 +2,13 @@ import { findRestoreMark, type RestoreMark } from "../../../core/datastore/resto
 import type { Context } from "../../../platform/async/context.ts";
 import { randomHex } from "../../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
-import type { KubeClient, Manifest } from "../../kubernetes/node/kube-client.ts";
+import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
+import { nameUpgradeHooks } from "../../../protocol/apps/hooks.ts";
+import type { Manifest } from "../../../protocol/apps/manifest.ts";
+import { type RenderOptions, render } from "../../../protocol/apps/placeholders.ts";
+import { type Release, type ReleaseId, releaseFailed } from "../../../protocol/apps/release.ts";
+import type { KubeClient } from "../../kubernetes/node/kube-client.ts";
 import { Reconciler } from "../../kubernetes/node/reconciler.ts";
-import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../format/app-report.ts";
-import { nameUpgradeHooks } from "../format/hooks.ts";
-import { type RenderOptions, render } from "../format/placeholders.ts";
-import { type Release, type ReleaseId, releaseFailed } from "../format/release.ts";
 import { AppObjects, pathsWithout, withHashes } from "./app-objects.ts";
 import {
   changeState,

@@ -1,8 +1,9 @@
 import { createHmac } from "node:crypto";
-import { TrivetError } from "../../../platform/trivet-error.ts";
-import { ignore, type KubeClient, type Manifest } from "../../kubernetes/node/kube-client.ts";
-import type { CatalogEntry } from "../format/catalog.ts";
-import { releaseFailed } from "../format/release.ts";
+import { ignore, TrivetError } from "../../../platform/trivet-error.ts";
+import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
+import type { Manifest } from "../../../protocol/apps/manifest.ts";
+import { releaseFailed } from "../../../protocol/apps/release.ts";
+import type { KubeClient } from "../../kubernetes/node/kube-client.ts";
 import { type AppAccess, REPLACED, revokeToken, withToken } from "./app-tokens.ts";
 import { conditionOf, isTask, type Live, listPods, namespaceOf } from "./health.ts";
 

@@ -1,9 +1,9 @@
 import { isDeepStrictEqual } from "node:util";
 import { type ObjectsService, retryConflict } from "../../../core/datastore/objects-service.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
-import type { Target } from "../format/app-document.ts";
-import type { CatalogEntry } from "../format/catalog.ts";
-import type { ReleaseId } from "../format/release.ts";
+import type { Target } from "../../../protocol/apps/app-document.ts";
+import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
+import type { ReleaseId } from "../../../protocol/apps/release.ts";
 
 /** The objects of this kind are `sealing-keys`, and for each app `document.APP` and `state.APP`. */
 export const APP_KIND = "app";

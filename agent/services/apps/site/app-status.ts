@@ -1,5 +1,5 @@
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
-import { type PlainAppReport, REASON_LENGTH_MAX } from "../format/app-report.ts";
+import { type PlainAppReport, REASON_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
 import { type AppState, isSameRevision, type SiteApp, type Trouble } from "./app-state.ts";
 
 type Summary = Pick<

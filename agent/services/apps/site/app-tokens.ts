@@ -1,19 +1,16 @@
 import { createHash } from "node:crypto";
-import { type AccessTokens, ROLES } from "../../../core/security/access-tokens.ts";
-import {
-  ignore,
-  type KubeClient,
-  type KubeObject,
-  type Manifest,
-} from "../../kubernetes/node/kube-client.ts";
-import { APP_ROLES, type CatalogEntry } from "../format/catalog.ts";
+import type { AccessTokens } from "../../../core/security/access-tokens.ts";
+import { ignore } from "../../../platform/trivet-error.ts";
+import { whyDenied } from "../../../protocol/apps/access-secrets.ts";
+import { APP_ROLES, type CatalogEntry } from "../../../protocol/apps/catalog.ts";
+import type { Manifest } from "../../../protocol/apps/manifest.ts";
+import type { KubeClient, KubeObject } from "../../kubernetes/node/kube-client.ts";
 
 /**
  * An app that refers to a Secret `trivet-access-ROLE` gets that Secret, with an access token under the key `token`. The token lives as long
  * as the Secret, and is replaced only if it has been revoked, a box has been stolen, or the Secret has been lost.
  */
 
-const REFERENCE = new RegExp(`"(trivet-access-(?:${ROLES.join("|")}))"`, "g");
 const SECRET_PATH = /^\/api\/v1\/namespaces\/([^/]+)\/secrets\/trivet-access-(\w+)$/;
 /** Marks a Secret whose token has been replaced, until the pods with the old one have been restarted. */
 export const REPLACED = "trivet.local/token-replaced";
@@ -21,31 +18,6 @@ export const REPLACED = "trivet.local/token-replaced";
 const NAMESPACE_LENGTH_MAX = 40;
 
 export type AppAccess = Pick<AccessTokens, "isCurrent" | "replace" | "revoke">;
-
-/** Returns the access Secrets that the objects refer to, without their tokens. */
-export function accessSecrets(objects: readonly Manifest[], entry: CatalogEntry): readonly Manifest[] {
-  const secrets = new Map<string, Manifest>();
-  for (const object of objects)
-    for (const [, name = ""] of JSON.stringify(object).matchAll(REFERENCE)) {
-      const namespace = object.metadata.namespace || entry.namespace;
-      secrets.set(`${namespace}/${name}`, {
-        apiVersion: "v1",
-        kind: "Secret",
-        metadata: { name, namespace },
-      });
-    }
-  return [...secrets.values()];
-}
-
-/** Says why the app may not have the object, if that is an access Secret with too high a role. Otherwise returns null. */
-export function whyDenied({ kind, metadata: { name } }: Manifest, { team }: CatalogEntry): string | null {
-  const [, role] = (kind === "Secret" && /^trivet-access-(\w+)$/.exec(name)) || [];
-  const rankOf = (wanted: unknown): number => (APP_ROLES as readonly unknown[]).indexOf(wanted);
-  if (role === "admin")
-    return `it refers to ${name}, but an app's role must be one of ${APP_ROLES.join(", ")}`;
-  if (team === undefined || rankOf(role) <= rankOf(team.role)) return null;
-  return `it refers to ${name}, which needs a key from trivet app key --role ${role}`;
-}
 
 /** True if `path` is the API path of an access Secret whose role the app may not have. */
 export function isDenied(path: string, entry: CatalogEntry): boolean {

@@ -5,12 +5,7 @@ import type { Context } from "../../../platform/async/context.ts";
 import { Backoff } from "../../../platform/async/retry.ts";
 import type { Task } from "../../../platform/async/scope.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
-import { ARCHITECTURE } from "../../fleet/artifact-policy.ts";
-import { callHost } from "../../kubernetes/host-client.ts";
-import type { ImageShare } from "../../kubernetes/node/image-share.ts";
-import { ArtifactCache, type CachedFile, type CacheOptions } from "../../update/artifact-cache.ts";
-import type { WebOptions } from "../../update/web.ts";
-import { REASON_LENGTH_MAX } from "../format/app-report.ts";
+import { REASON_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
 import {
   type Blob,
   blobsFor,
@@ -21,7 +16,12 @@ import {
   type ReleaseImage,
   releaseFailed,
   unpackRelease,
-} from "../format/release.ts";
+} from "../../../protocol/apps/release.ts";
+import { ARCHITECTURE } from "../../../protocol/artifacts/artifact-policy.ts";
+import type { WebOptions } from "../../../protocol/link/web.ts";
+import { callHost } from "../../kubernetes/host-client.ts";
+import type { ImageShare } from "../../kubernetes/node/image-share.ts";
+import { ArtifactCache, type CachedFile, type CacheOptions } from "../../update/artifact-cache.ts";
 import { TIMEOUT_MS } from "./app-state.ts";
 
 /** Each release that the site needs is one object of this kind, named by its hash. */

@@ -1,6 +1,6 @@
 import { messageOf } from "../../../platform/trivet-error.ts";
+import { EVIDENCE_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
 import type { KubeClient, KubeObject } from "../../kubernetes/node/kube-client.ts";
-import { EVIDENCE_LENGTH_MAX } from "../format/app-report.ts";
 
 /** Judges an app's objects by what Kubernetes says about them and their pods. */
 

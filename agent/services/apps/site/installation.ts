@@ -1,16 +1,17 @@
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
-import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import { ignore, type Manifest } from "../../kubernetes/node/kube-client.ts";
-import type { CatalogEntry } from "../format/catalog.ts";
+import { ignore, isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import { accessSecrets, whyDenied } from "../../../protocol/apps/access-secrets.ts";
+import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
 import {
   eventsOf,
   hooksFor,
   installOrder,
   isDeletedAfterSuccess,
   nameUpgradeHooks,
-} from "../format/hooks.ts";
-import { releaseFailed } from "../format/release.ts";
+} from "../../../protocol/apps/hooks.ts";
+import type { Manifest } from "../../../protocol/apps/manifest.ts";
+import { releaseFailed } from "../../../protocol/apps/release.ts";
 import {
   type AppObjects,
   annotated,
@@ -22,7 +23,6 @@ import {
   pathsWithout,
 } from "./app-objects.ts";
 import { type AppState, isSameRevision, type Revision } from "./app-state.ts";
-import { accessSecrets, whyDenied } from "./app-tokens.ts";
 import { claimsOf, collectEvidence, type Fault, findFault, hasFailed, isTask, runsPods } from "./health.ts";
 
 const POLL_MS = 1_000;

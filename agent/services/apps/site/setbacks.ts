@@ -1,7 +1,7 @@
 import type { Context } from "../../../platform/async/context.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
+import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
 import { REPORT_DELAY_MS } from "../../kubernetes/node/reconciler.ts";
-import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../format/app-report.ts";
 import { changeState, type Revision, type SiteApp, type StateStore } from "./app-state.ts";
 
 interface SetbacksOptions extends Pick<Context, "clock" | "logger"> {

@@ -1,7 +1,7 @@
 import type { Clock } from "../../../platform/clock.ts";
 import { messageOf } from "../../../platform/trivet-error.ts";
-import type { Manifest } from "../../kubernetes/node/kube-client.ts";
-import type { CatalogEntry } from "../format/catalog.ts";
+import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
+import type { Manifest } from "../../../protocol/apps/manifest.ts";
 import { type AppObjects, claimsFor, isFoundation, type Placed } from "./app-objects.ts";
 import type { AppState, Trouble } from "./app-state.ts";
 import { isAccessSecret } from "./app-tokens.ts";

@@ -2,7 +2,7 @@ import { type SqlService, selectRows } from "../../../core/datastore/sql-service
 import { GUARD_PREFIX, readOnlyMessage } from "../../../core/store/data/published.ts";
 import type { SqlStatement } from "../../../core/store/data/types.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
-import type { List } from "../format/release.ts";
+import type { List } from "../../../protocol/apps/release.ts";
 import { TIMEOUT_MS } from "../site/app-state.ts";
 import { internal } from "./internal-sql.ts";
 

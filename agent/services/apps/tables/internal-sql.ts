@@ -1,7 +1,7 @@
 import type { SqlService } from "../../../core/datastore/sql-service.ts";
 import type { SqlParameter, SqlStatement, SqlValue } from "../../../core/store/data/types.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { releaseFailed } from "../format/release.ts";
+import { releaseFailed } from "../../../protocol/apps/release.ts";
 
 /** It allows for the dry run of a migration, and then for the migration itself. */
 const TIMEOUT_MS = 150_000;

@@ -2,7 +2,7 @@ import { isDeepStrictEqual } from "node:util";
 import type { SqlService } from "../../../core/datastore/sql-service.ts";
 import { asciiLowerCase, quoteName } from "../../../core/store/sql/sql-tokens.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
-import { type List, REMOVED_AT, releaseFailed } from "../format/release.ts";
+import { type List, REMOVED_AT, releaseFailed } from "../../../protocol/apps/release.ts";
 import { type FoundTable, findTable } from "./found-table.ts";
 import { defineGuards, dropGuards, isInEffect, type WantedTable } from "./guards.ts";
 import { internal, type Step, transact } from "./internal-sql.ts";

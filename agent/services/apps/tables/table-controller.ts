@@ -1,12 +1,12 @@
 import { readFile } from "node:fs/promises";
 import type { SqlService } from "../../../core/datastore/sql-service.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import { type Place, ruleMatches } from "../../fleet/document/desired-state.ts";
+import { REASON_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
+import { type Blob, invalid, type Release, type ReleaseId } from "../../../protocol/apps/release.ts";
+import { type Place, ruleMatches } from "../../../protocol/documents/desired-state.ts";
+import type { WebOptions } from "../../../protocol/link/web.ts";
 import { Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { ArtifactCache, type CacheOptions } from "../../update/artifact-cache.ts";
-import type { WebOptions } from "../../update/web.ts";
-import { REASON_LENGTH_MAX } from "../format/app-report.ts";
-import { type Blob, invalid, type Release, type ReleaseId } from "../format/release.ts";
 import {
   changeState,
   isSameRevision,

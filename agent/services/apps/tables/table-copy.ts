@@ -3,8 +3,8 @@ import { COPIES, COPY_PREFIX } from "../../../core/store/data/published.ts";
 import type { SqlStatement } from "../../../core/store/data/types.ts";
 import { quoteName } from "../../../core/store/sql/sql-tokens.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
-import { type Blob, invalid, type List } from "../format/release.ts";
-import { readPatchHeader, unpackRows } from "../format/rows-blob.ts";
+import { type Blob, invalid, type List } from "../../../protocol/apps/release.ts";
+import { readPatchHeader, unpackRows } from "../../../protocol/apps/rows-blob.ts";
 import { internal, transact } from "./internal-sql.ts";
 
 /** The rows of one write, as JSON. A sale waits for at most one such write. */

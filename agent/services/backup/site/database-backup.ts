@@ -9,9 +9,14 @@ import type { Context } from "../../../platform/async/context.ts";
 import { diskSpaceAt } from "../../../platform/files/disk-space.ts";
 import type { Scratch } from "../../../platform/files/scratch-directory.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { type BackedUpKubernetes, type BackupDestination, backupArguments, DATABASE } from "../backup.ts";
-import { atMost, FILES, MANIFEST } from "../database-files.ts";
-import { runRestic } from "../restic.ts";
+import {
+  type BackedUpKubernetes,
+  type BackupDestination,
+  backupArguments,
+  DATABASE,
+} from "../../../protocol/backups/backup.ts";
+import { atMost, FILES, MANIFEST } from "../../../protocol/backups/database-files.ts";
+import { runRestic } from "../../../protocol/backups/restic.ts";
 
 const CURRENT = { level: "linearizable", timeoutMs: 60_000 } as const;
 const PIECE_BYTES = 256 * 1024;

@@ -4,8 +4,8 @@ import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, Backoff, retry } from "../../../platform/async/retry.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import { type BackupSource, formatBackupTime } from "../backup.ts";
-import type { Repository } from "../repository.ts";
+import { type BackupSource, formatBackupTime } from "../../../protocol/backups/backup.ts";
+import type { Repository } from "../../../protocol/backups/repository.ts";
 import type { Ledger, PartRecord } from "./ledger.ts";
 import type { Turn } from "./turn.ts";
 

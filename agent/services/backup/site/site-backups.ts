@@ -19,9 +19,13 @@ import {
   type BackupStore,
   DATABASE,
   NO_REPOSITORY,
-} from "../backup.ts";
-import { type Repository, type RepositoryPlace, repositoriesOf } from "../repository.ts";
-import type { RepositoryAccess } from "../restic.ts";
+} from "../../../protocol/backups/backup.ts";
+import {
+  type Repository,
+  type RepositoryPlace,
+  repositoriesOf,
+} from "../../../protocol/backups/repository.ts";
+import type { RepositoryAccess } from "../../../protocol/backups/restic.ts";
 import type { Restored, RestoreRequest } from "../restore-request.ts";
 import { TokenWatch } from "../token-watch.ts";
 import { backUpDatabase, type DatabaseBackupOptions } from "./database-backup.ts";

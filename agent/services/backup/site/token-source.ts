@@ -1,6 +1,6 @@
 import { readLineage } from "../../../core/datastore/services/restore-objects.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
-import { type Backup, holdsDatabase } from "../backup.ts";
+import { type Backup, holdsDatabase } from "../../../protocol/backups/backup.ts";
 
 /**
  * Finds the file from which a restore of `chosen` takes the access tokens, or null if none is safe. A token may have been revoked after

@@ -7,7 +7,8 @@ import type { Context } from "../../../platform/async/context.ts";
 import { responseTo } from "../../../platform/async/http-response.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import type { ErrorCode } from "../../../platform/errors.ts";
-import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import { ignore, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import type { Manifest } from "../../../protocol/apps/manifest.ts";
 import { PORTS } from "../box-layout.ts";
 
 /** A minimal client for the box's own API server. The official Kubernetes client would be larger than the whole agent. */
@@ -32,18 +33,6 @@ export interface KubeObject {
       readonly controller?: boolean;
     }[];
   };
-}
-
-/** An object to be written. */
-export interface Manifest {
-  readonly apiVersion: string;
-  readonly kind: string;
-  readonly metadata: {
-    readonly name: string;
-    readonly namespace?: string;
-    readonly [field: string]: unknown;
-  };
-  readonly [field: string]: unknown;
 }
 
 /** Returns the API path of the object's collection. */
@@ -190,13 +179,6 @@ export class KubeClient {
     const reason = refusal.startsWith("{") ? JSON.parse(refusal).message : `status ${statusCode}`;
     throw new TrivetError(CODES[statusCode] ?? "kubernetes-api", `${what} failed: ${reason}`);
   }
-}
-
-/** Returns a `catch` handler that ignores errors with these codes and rethrows all others. */
-export function ignore(...codes: readonly ErrorCode[]): (error: unknown) => undefined {
-  return (error) => {
-    if (!isTrivetError(error, ...codes)) throw error;
-  };
 }
 
 interface MirrorOptions<Found, Kept> extends Context {

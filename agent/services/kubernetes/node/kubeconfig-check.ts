@@ -5,7 +5,7 @@ import * as v from "valibot";
 import type { Context } from "../../../platform/async/context.ts";
 import { readAtMost } from "../../../platform/async/read-at-most.ts";
 import { pause } from "../../../platform/clock.ts";
-import { KubernetesAuthority } from "../authority.ts";
+import { KubernetesAuthority } from "../../../protocol/kubernetes/authority.ts";
 import { PORTS } from "../box-layout.ts";
 import type { BoxSpec, RevokedPerson } from "../box-spec.ts";
 import { isStale } from "../kubeconfig-stamp.ts";

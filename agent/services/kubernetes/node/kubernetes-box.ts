@@ -20,17 +20,17 @@ import type { Directory } from "../../../platform/files/directory.ts";
 import type { ListenAddress } from "../../../platform/listen.ts";
 import type { MetricsText } from "../../../platform/text/metrics-text.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
-import type { BackedUpKubernetes, BackedUpVolumes, BackupStore } from "../../backup/backup.ts";
+import type { BackedUpKubernetes, BackedUpVolumes, BackupStore } from "../../../protocol/backups/backup.ts";
+import { groupOf, KubernetesAuthority } from "../../../protocol/kubernetes/authority.ts";
+import { minorOf } from "../../../protocol/kubernetes/names.ts";
 import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
-import { groupOf, KubernetesAuthority } from "../authority.ts";
 import { bridgeAddressOf, PORTS, PROGRAM_ADDONS, reservedPorts } from "../box-layout.ts";
 import type { BoxPlace, BoxSpec, RevokedPerson } from "../box-spec.ts";
 import { callHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
-import type { BoxState, KubernetesReport } from "../report.ts";
-import { unhealthy } from "../report.ts";
-import { findMixedVersions, findSkew, minorOf } from "../versions.ts";
+import { type BoxState, type KubernetesReport, unhealthy } from "../report.ts";
+import { findMixedVersions, findSkew } from "../versions.ts";
 import { enabledAddons } from "./addons.ts";
 import {
   addMetrics,

@@ -7,7 +7,7 @@ import type { Settings } from "../../../core/config/settings.ts";
 import { isSameSecret, parseAuthorization } from "../../../core/security/access-tokens.ts";
 import { createProblem, type Problem } from "../../../core/status/problems.ts";
 import { responseTo } from "../../../platform/async/http-response.ts";
-import { deriveMetricsLogin } from "../authority.ts";
+import { deriveMetricsLogin } from "../../../protocol/kubernetes/authority.ts";
 import { PORTS } from "../box-layout.ts";
 import { isMetricsTarget, type MetricsTarget, UNQUOTED } from "../box-spec.ts";
 import type { LoopContext } from "./reconciler.ts";

@@ -2,11 +2,11 @@ import { retryConflict } from "../../../core/datastore/objects-service.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import { type Clock, pause } from "../../../platform/clock.ts";
-import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import { ignore, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import type { Takeovers } from "../../failover/lease.ts";
 import type { Mark, PodId } from "../../failover/records.ts";
 import { PAUSE_IMAGE } from "../box-layout.ts";
-import { ignore, type KubeClient, type KubeObject, warningEvent } from "./kube-client.ts";
+import { type KubeClient, type KubeObject, warningEvent } from "./kube-client.ts";
 
 /**
  * Informs Kubernetes that failover has marked a box as out of service. Kubernetes would take minutes to notice by itself.

@@ -1,14 +1,15 @@
 import { ADDON_NAMES } from "../../../core/config/settings.ts";
 import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
 import { ClusterNodes } from "../../../core/membership/controller/cluster-nodes.ts";
+import type { Manifest } from "../../../protocol/apps/manifest.ts";
+import { CLUSTER_ROLES, groupOf } from "../../../protocol/kubernetes/authority.ts";
 import type { Takeovers } from "../../failover/lease.ts";
 import { writeRecords } from "../../failover/records.ts";
-import { CLUSTER_ROLES, groupOf } from "../authority.ts";
 import { bridgeAddressOf, dnsServiceAddressOf, PORTS, type Ranges } from "../box-layout.ts";
 import type { AuthorityCertificates, BoxPlace, BoxSpec } from "../box-spec.ts";
 import { applyAddon } from "./addons.ts";
 import { withdrawOffers } from "./image-share.ts";
-import { collectionOf, type Manifest } from "./kube-client.ts";
+import { collectionOf } from "./kube-client.ts";
 import type { LocalNode } from "./local-node.ts";
 import { beginMove, blockNode, finishMove, taintNode } from "./move-pods.ts";
 import type { LoopContext } from "./reconciler.ts";

@@ -2,7 +2,7 @@ import { isDeepStrictEqual } from "node:util";
 import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
 import { anyObject, json, object, text } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import type { BackedUpKubernetes } from "../../backup/backup.ts";
+import type { BackedUpKubernetes } from "../../../protocol/backups/backup.ts";
 import type { KubeClient, KubeObject } from "./kube-client.ts";
 import { changeRoster, hasStarted, type Roster } from "./roster.ts";
 import type { SecretKeys } from "./secret-keys.ts";

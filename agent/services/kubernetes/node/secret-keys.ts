@@ -5,7 +5,7 @@ import { decrypt, deriveKey, Encryptor } from "../../../platform/crypto/cluster-
 import { readWholeFile, replaceWholeFile } from "../../../platform/files/atomic-file.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
-import { KubernetesAuthority, secretKeyId } from "../authority.ts";
+import { KubernetesAuthority, secretKeyId } from "../../../protocol/kubernetes/authority.ts";
 import type { LoopContext } from "./reconciler.ts";
 import { changeRoster, type Roster, type StoredKey } from "./roster.ts";
 

@@ -2,11 +2,12 @@ import type { Bus } from "../../../../core/bus/bus.ts";
 import type { Problem } from "../../../../core/status/problems.ts";
 import { parseJsonObject } from "../../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../../platform/trivet-error.ts";
-import type { Backup, BackupPart } from "../../../backup/backup.ts";
+import type { Manifest } from "../../../../protocol/apps/manifest.ts";
+import type { Backup, BackupPart } from "../../../../protocol/backups/backup.ts";
 import { VOLUMES_DIRECTORY } from "../../box-layout.ts";
 import { callHost, DEADLINE_MS } from "../../host-client.ts";
 import { unhealthy } from "../../report.ts";
-import { type KubeClient, KubeMirror, type KubeObject, type Manifest } from "../kube-client.ts";
+import { type KubeClient, KubeMirror, type KubeObject } from "../kube-client.ts";
 import type { LoopContext } from "../reconciler.ts";
 import { type ClaimPolicy, parseClaimPolicy } from "./claim-policy.ts";
 

@@ -1,10 +1,10 @@
 import type { Context } from "../../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../../platform/async/retry.ts";
 import { randomHex } from "../../../../platform/random.ts";
-import { TrivetError } from "../../../../platform/trivet-error.ts";
-import type { BackupStore } from "../../../backup/backup.ts";
+import { ignore, TrivetError } from "../../../../platform/trivet-error.ts";
+import type { BackupStore } from "../../../../protocol/backups/backup.ts";
 import { PAUSE_IMAGE } from "../../box-layout.ts";
-import { ignore, type KubeClient } from "../kube-client.ts";
+import type { KubeClient } from "../kube-client.ts";
 import { claimsOf, listActivePods, type Pod } from "../move-pods.ts";
 import type { Roster } from "../roster.ts";
 import { BOX_LABEL, type LocalVolume } from "./local-path.ts";

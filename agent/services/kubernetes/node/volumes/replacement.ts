@@ -1,6 +1,6 @@
 import { isDeepStrictEqual } from "node:util";
 import { type ObjectsService, retryConflict } from "../../../../core/datastore/objects-service.ts";
-import type { Backup } from "../../../backup/backup.ts";
+import type { Backup } from "../../../../protocol/backups/backup.ts";
 import { claimsOf, type Pod } from "../move-pods.ts";
 import {
   type ClaimedVolume,

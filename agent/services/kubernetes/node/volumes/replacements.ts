@@ -3,7 +3,7 @@ import type { ObjectsService } from "../../../../core/datastore/objects-service.
 import { AGAIN, retry } from "../../../../platform/async/retry.ts";
 import { randomHex } from "../../../../platform/random.ts";
 import { messageOf } from "../../../../platform/trivet-error.ts";
-import type { BackupStore } from "../../../backup/backup.ts";
+import type { BackupStore } from "../../../../protocol/backups/backup.ts";
 import type { Takeovers } from "../../../failover/lease.ts";
 import { volumeOf } from "../../box-layout.ts";
 import type { BoxStates } from "../cluster-view.ts";

@@ -2,11 +2,12 @@ import type { ObjectsService } from "../../../../core/datastore/objects-service.
 import type { Context } from "../../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../../platform/async/retry.ts";
 import { pause } from "../../../../platform/clock.ts";
-import type { BackupStore } from "../../../backup/backup.ts";
+import { ignore } from "../../../../platform/trivet-error.ts";
+import type { BackupStore } from "../../../../protocol/backups/backup.ts";
 import type { Takeovers } from "../../../failover/lease.ts";
 import { volumeOf } from "../../box-layout.ts";
 import { callHost } from "../../host-client.ts";
-import { ignore, type KubeClient } from "../kube-client.ts";
+import type { KubeClient } from "../kube-client.ts";
 import { deletePods, formatPodName, idOf, listActivePods } from "../move-pods.ts";
 import type { Roster } from "../roster.ts";
 import {

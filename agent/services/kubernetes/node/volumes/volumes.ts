@@ -9,7 +9,7 @@ import type {
   BackupDestination,
   BackupSource,
   RestoredVolume,
-} from "../../../backup/backup.ts";
+} from "../../../../protocol/backups/backup.ts";
 import type { Lease } from "../../../failover/lease.ts";
 import { volumeOf } from "../../box-layout.ts";
 import { callHost, type HostResults } from "../../host-client.ts";

@@ -1,0 +1,64 @@
+import type { Manifest } from "./manifest.ts";
+
+/** Helm's hooks, as its annotations describe them: https://helm.sh/docs/topics/charts_hooks/ */
+
+/** A site runs only these. A rollback runs no hook, and neither does the removal of an app. */
+export const HOOK_EVENTS = ["pre-install", "post-install", "pre-upgrade", "post-upgrade"] as const;
+
+/** Returns the events for which the object is a hook. Empty for an ordinary object. */
+export function eventsOf(object: Manifest): readonly string[] {
+  return listIn(object, "helm.sh/hook");
+}
+
+/** Returns the hooks for an event in Helm's order: by weight, then by kind, then by name. */
+export function hooksFor(
+  objects: readonly Manifest[],
+  event: (typeof HOOK_EVENTS)[number],
+): readonly Manifest[] {
+  const weightOf = (object: Manifest): number => Number(listIn(object, "helm.sh/hook-weight")[0]) || 0;
+  return objects
+    .filter((object) => eventsOf(object).includes(event))
+    .sort(
+      (one, other) =>
+        weightOf(one) - weightOf(other) ||
+        installOrder(one, other) ||
+        one.metadata.name.localeCompare(other.metadata.name),
+    );
+}
+
+/** Names the hooks that run in an upgrade, such as `Job migrate`. It omits those that are only applied, such as a Secret. */
+export function nameUpgradeHooks(objects: readonly Manifest[]): readonly string[] {
+  const hooks = new Set([...hooksFor(objects, "pre-upgrade"), ...hooksFor(objects, "post-upgrade")]);
+  return [...hooks]
+    .filter(({ kind }) => kind === "Job" || kind === "Pod")
+    .map(({ kind, metadata }) => `${kind} ${metadata.name}`);
+}
+
+export function isDeletedAfterSuccess(hook: Manifest): boolean {
+  return listIn(hook, "helm.sh/hook-delete-policy").includes("hook-succeeded");
+}
+
+/** A pod should find what it refers to when it starts, or it may start with the previous release's configuration. */
+const FIRST_KINDS = [
+  ...[
+    "PriorityClass",
+    "NetworkPolicy",
+    "ResourceQuota",
+    "LimitRange",
+    "ServiceAccount",
+    "Secret",
+    "ConfigMap",
+  ],
+  ...["StorageClass", "PersistentVolume", "PersistentVolumeClaim"],
+  ...["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding", "Service"],
+];
+
+/** Compares two objects by the order in which they are applied. */
+export function installOrder(one: Manifest, other: Manifest): number {
+  const rankOf = ({ kind }: Manifest): number => [...FIRST_KINDS, kind].indexOf(kind);
+  return rankOf(one) - rankOf(other);
+}
+
+function listIn({ metadata }: Manifest, annotation: string): readonly string[] {
+  return String(Object(metadata["annotations"])[annotation] ?? "").match(/[^,\s]+/g) ?? [];
+}

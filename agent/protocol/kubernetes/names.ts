@@ -1,0 +1,15 @@
+/** True for a tar file, compressed or not. Hidden files do not count, because rsync uses a hidden name while it copies a file. */
+export function isArchiveName(name: string): boolean {
+  return /^[^./][^/]*\.(?:tar|tar\.gz|tgz)$/.test(name);
+}
+
+/** One label of a DNS name (RFC 1123 2.1), in lower case. */
+export const NODE_NAME = /^[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?$/;
+
+/** Returns the minor version of a Kubernetes release or package, such as 34 for `v1.34.3`, or null. */
+export function minorOf(version: string): number | null {
+  const [, minor] = /^v?1\.(\d+)\./.exec(version) ?? [];
+  return minor === undefined ? null : Number(minor);
+}
+
+export const KUBERNETES_PACKAGE = "trivet-kubernetes";

@@ -1,0 +1,141 @@
+import { chmod, mkdir, readdir, readFile, rm, stat } from "node:fs/promises";
+import { join } from "node:path";
+import type { ObjectMirror } from "../../core/datastore/object-mirror.ts";
+import type { ObjectsService } from "../../core/datastore/objects-service.ts";
+import type { Problem } from "../../core/status/problems.ts";
+import { type JsonObject, parseJsonObject } from "../../platform/encoding/codec.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
+import { desiredState, type SiteDocuments } from "../../protocol/documents/desired-state.ts";
+import type { Enrolment } from "../../protocol/documents/enrolment.ts";
+import { openSealedValues, refused } from "../../protocol/documents/fleet-document.ts";
+import { changeProblem } from "../../protocol/reports/change-problems.ts";
+import { APP_KIND } from "./fleet-objects.ts";
+
+/** The maximum number of apps for one site, after merging all documents and rules. */
+const APPS_MAX = 100;
+/** The store's limit on writes in one log entry. */
+const WRITES_MAX = 100;
+const TIMEOUT_MS = 10_000;
+/** The files are world-readable because apps run as other users. */
+const [DIRECTORY_MODE, FILE_MODE] = [0o755, 0o644];
+/** A file with decrypted secrets is readable only by the agent's group, which is `trivet-apps` under systemd. */
+const SECRET_MODE = 0o640;
+
+/** Returns each app's JSON, not yet decrypted. Throws `document-refused` if there are too many apps or a value cannot be decrypted. */
+export function appTexts(documents: SiteDocuments, enrolment: Enrolment): ReadonlyMap<string, string> {
+  const { apps } = desiredState(documents, { ...enrolment, node: null });
+  if (Object.keys(apps).length > APPS_MAX) throw refused(`this site would have more than ${APPS_MAX} apps`);
+  openSealedValues(apps, enrolment);
+  return new Map(Object.entries(apps).map(([name, content]) => [name, formatApp(content)]));
+}
+
+/** Decrypts the sealed values in an app's JSON, or returns null if it has none. Throws `document-refused` if one is for another site. */
+export function decryptApp(text: string, enrolment: Enrolment): string | null {
+  const content: unknown = JSON.parse(text);
+  const opened = formatApp(openSealedValues(content, enrolment));
+  return opened === formatApp(content) ? null : opened;
+}
+
+function formatApp(content: unknown): string {
+  return `${JSON.stringify(content, null, 2)}\n`;
+}
+
+/** Atomically writes `<name>.json` for each app that has changed, and deletes all other `.json` files. Other files are left alone. */
+export async function writeAppFiles(
+  directory: string,
+  texts: ReadonlyMap<string, string>,
+  enrolment: Enrolment,
+): Promise<void> {
+  const isNew = (await mkdir(directory, { recursive: true })) !== undefined;
+  if (isNew) await chmod(directory, DIRECTORY_MODE);
+  const wanted = new Map([...texts].map(([name, text]) => [`${name}.json`, text]));
+  for (const name of await readdir(directory))
+    if (name.endsWith(".json") && !wanted.has(name)) await rm(join(directory, name));
+  for (const [name, stored] of wanted) {
+    const path = join(directory, name);
+    const opened = decryptApp(stored, enrolment);
+    const [text, mode] = opened === null ? [stored, FILE_MODE] : [opened, SECRET_MODE];
+    const isSame = (await readFile(path, "utf8").catch(() => null)) === text;
+    if (!isSame || ((await stat(path)).mode & 0o777) !== mode) await replaceFileAt(path, text, mode);
+  }
+}
+
+/** Stores the app configurations as cluster objects, which programs on any node can read. Rejects as `ObjectsService.write` does. */
+export async function storeApps(
+  objects: Pick<ObjectsService, "list" | "write">,
+  texts: ReadonlyMap<string, string>,
+): Promise<void> {
+  const where = { kind: APP_KIND, namespace: "" };
+  const found = await objects.list({ ...where, level: "weak", limit: APPS_MAX, timeoutMs: TIMEOUT_MS });
+  const present = new Map(found.objects.map(({ name, body }) => [name, Buffer.from(body).toString()]));
+  const gone = [...present.keys()].filter((name) => !texts.has(name));
+  const changed = [...texts].filter(([name, text]) => present.get(name) !== text);
+  const writes = [
+    ...gone.map((name) => ({ kind: "delete", key: { ...where, name }, revision: null }) as const),
+    ...changed.map(
+      ([name, text]) =>
+        ({ kind: "put", key: { ...where, name }, body: Buffer.from(text), revision: null }) as const,
+    ),
+  ];
+  for (let at = 0; at < writes.length; at += WRITES_MAX)
+    await objects.write(writes.slice(at, at + WRITES_MAX), { timeoutMs: TIMEOUT_MS });
+}
+
+const REASON_LENGTH_MAX = 300;
+const UNCONFIRMED = "the app has not reported its health since its configuration changed";
+const UNREADABLE = 'the health object must be {"ok": true} or {"ok": false, "reason": "…"}';
+
+/** Maps an app's name to the revision of its health report. It lists only reports that predate the app's current configuration. */
+export type OutdatedHealth = Readonly<Record<string, number>>;
+
+/**
+ * Applications report their health by writing `{ "ok": true }` or `{ "ok": false, "reason": "…" }` to `app-health//APP`. A change to an
+ * app's configuration makes its report outdated until the app writes a new one. An app that crashes on its new configuration therefore does
+ * not appear healthy.
+ */
+export type AppHealth = ObjectMirror<{ readonly revision: number; readonly fault: string | null }>;
+
+export const APP_HEALTH_OBJECTS = {
+  kind: "app-health",
+  limit: 1_000,
+  read: ({ revision, body }: { revision: number; body: Uint8Array }) => ({
+    revision,
+    fault: parseFault(body),
+  }),
+};
+
+/** Returns a problem for each app whose health report is negative or outdated. Skips apps not in `apps`, which may have been uninstalled. */
+export function findAppProblems(
+  health: AppHealth | null,
+  apps: () => JsonObject,
+  outdated: OutdatedHealth,
+): readonly Problem[] {
+  return [...(health?.all ?? [])].flatMap(([app, { revision, fault }]): readonly Problem[] => {
+    const why = outdated[app] === revision ? UNCONFIRMED : fault;
+    if (why === null || !Object.hasOwn(apps(), app)) return [];
+    return [
+      changeProblem(why === fault ? "an-app-is-unhealthy" : "an-app-has-not-confirmed", `apps/${app}`, why),
+    ];
+  });
+}
+
+/** Returns the health reports that are outdated after the site's app configurations change from `before` to `after`. */
+export function outdateHealth(
+  health: AppHealth,
+  before: JsonObject,
+  after: JsonObject,
+  outdated: OutdatedHealth,
+): OutdatedHealth {
+  const isChanged = (app: string): boolean => JSON.stringify(before[app]) !== JSON.stringify(after[app]);
+  const revisions = [...(health.all ?? [])].map(([app, { revision }]) => [app, revision] as const);
+  return Object.fromEntries(
+    revisions.filter(([app, revision]) => isChanged(app) || outdated[app] === revision),
+  );
+}
+
+/** Null if the app is healthy. */
+function parseFault(body: Uint8Array): string | null {
+  const { ok, reason } = parseJsonObject(body) ?? {};
+  if (typeof ok !== "boolean") return UNREADABLE;
+  return ok ? null : (typeof reason === "string" ? reason : "no reason given").slice(0, REASON_LENGTH_MAX);
+}

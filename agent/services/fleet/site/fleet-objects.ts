@@ -1,9 +1,0 @@
-/** This kind holds the enrolment (`fleet//enrolment`) and three documents, `fleet//fleet`, `fleet//site` and `fleet//apps`, stored exactly as signed. */
-export const FLEET_OBJECTS = { kind: "fleet", limit: 10 } as const;
-
-export const ENROLMENT = "enrolment";
-export const CATALOG = "apps";
-export const ENROLMENT_BYTES_MAX = 64 * 1024;
-
-/** Apps read their configuration from `fleet-app//NAME`. Sealed values are stored encrypted. */
-export const APP_KIND = "fleet-app";
