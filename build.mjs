@@ -31,8 +31,8 @@ const SERVICE_LOADERS = /(?:services?|discovery|create-router|cluster-database|o
 const PROGRAMS = {
   "store-worker": "agent/core/store/worker/store-worker.ts",
   hardware: "agent/core/placement/measure/hardware-program.ts",
-  broker: "agent/head-office/gate/main.ts",
-  backups: "agent/head-office/backup-store/main.ts",
+  broker: "agent/server/gate/main.ts",
+  backups: "agent/server/backup-store/main.ts",
 };
 
 // Packages that carry a copy of what Node has.

@@ -26,18 +26,18 @@ import { volumeCommand } from "./cli/commands/volume.ts";
 import { devCommand } from "./cli/dev/dev.ts";
 import { doctorCommand } from "./cli/doctor/doctor.ts";
 import { completionCommand, type HelpSection } from "./cli/help-text.ts";
-import { appCommand } from "./head-office/commands/app.ts";
-import { withDeskCommands } from "./head-office/commands/backup.ts";
-import { cardCommand } from "./head-office/commands/card.ts";
-import { fleetCommand } from "./head-office/commands/fleet.ts";
-import { grantCommand } from "./head-office/commands/grant.ts";
-import { rolloutCommand } from "./head-office/commands/rollout.ts";
-import { siteCommand } from "./head-office/commands/site.ts";
-import { tableCommand } from "./head-office/commands/table.ts";
-import { updateCommand } from "./head-office/commands/update.ts";
-import { createDeviceToken } from "./head-office/fleet/device-token.ts";
-import { exclusively } from "./head-office/fleet/directory/fleet-file.ts";
+import { appCommand } from "./desk/commands/app.ts";
+import { withDeskCommands } from "./desk/commands/backup.ts";
+import { cardCommand } from "./desk/commands/card.ts";
+import { fleetCommand } from "./desk/commands/fleet.ts";
+import { grantCommand } from "./desk/commands/grant.ts";
+import { rolloutCommand } from "./desk/commands/rollout.ts";
+import { siteCommand } from "./desk/commands/site.ts";
+import { tableCommand } from "./desk/commands/table.ts";
+import { updateCommand } from "./desk/commands/update.ts";
+import { createDeviceToken } from "./desk/fleet/device-token.ts";
 import { VERSION } from "./platform/version.ts";
+import { exclusively } from "./server/fleet/fleet-file.ts";
 
 const versionCommand: Command = {
   name: "version",

@@ -11,8 +11,8 @@ import {
 } from "../../agent/cli/command.ts";
 import { formatSynopsis } from "../../agent/cli/help-text.ts";
 import { SECTIONS } from "../../agent/commands.ts";
-import { LOGIN_FLAGS } from "../../agent/head-office/fleet/broker/with-broker.ts";
-import { REMOTE_FLAGS } from "../../agent/head-office/remote/run-at-sites.ts";
+import { REMOTE_FLAGS } from "../../agent/desk/remote/run-at-sites.ts";
+import { LOGIN_FLAGS } from "../../agent/server/fleet/with-broker.ts";
 import { code, codeBlock, joinPage, sentence } from "./markdown.ts";
 import { markdownTable, type ReferencePage } from "./page.ts";
 

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import { chromium } from "playwright-core";
 import { createProblem } from "../../agent/core/status/problems.ts";
-import { groupsOf } from "../../agent/head-office/fleet/rollout/rollout.ts";
+import { groupsOf } from "../../agent/desk/fleet/rollout/rollout.ts";
 import { publicKeyOf } from "../../agent/platform/crypto/identity-key.ts";
 import { signDocument } from "../../agent/protocol/documents/fleet-document.ts";
 import { signJson } from "../../agent/protocol/keys/signature.ts";

@@ -10,7 +10,8 @@ const LEVELS = [
   "agent.ts",
   "privileged",
   "cli",
-  "head-office",
+  "server",
+  "desk",
   "commands.ts",
   "main.ts",
   "launch.ts",
@@ -298,18 +299,19 @@ const FOLDERS = {
     folders: ["*"],
     packages: ["*"],
   },
-  "head-office": {
+  server: {
+    layers: ["systemd.ts", "gate", "backup-store", "fleet", "database", "collector"],
+    folders: ["cli/*", "protocol", "core/*", "platform"],
+    packages: ["*"],
+  },
+  desk: {
     layers: [
-      "systemd.ts",
-      "gate",
-      "backup-store",
       "fleet/directory",
       "fleet/broker",
       "fleet/rollout",
       "fleet",
       "backups",
       "apps",
-      "database",
       "tables",
       "rekey.ts",
       "collector",
@@ -317,7 +319,7 @@ const FOLDERS = {
       "card",
       "commands",
     ],
-    folders: ["*"],
+    folders: ["server", "cli/*", "protocol", "core/*", "platform"],
     packages: ["*"],
   },
 };
@@ -410,7 +412,11 @@ function mayUse(home, file, name) {
   if (name in WRAPPED) return WRAPPED[name] === file;
   const { packages = [] } = FOLDERS[home];
   if (COMMON.includes(name)) return packages.length > 0;
-  return packages.some((one) => one === name || (one.endsWith("*") && name.startsWith(one.slice(0, -1))));
+  return packages.some((pattern) => matches(pattern, name));
+}
+
+function matches(pattern, name) {
+  return pattern === name || (pattern.endsWith("*") && name.startsWith(pattern.slice(0, -1)));
 }
 
 function mayImport(home, file, target) {
@@ -418,7 +424,7 @@ function mayImport(home, file, target) {
   if (level(target) < 0 || level(target) > level(file)) return false;
   const { folders = [], layers = ["."] } = FOLDERS[home];
   if (folderOf(target) !== home)
-    return folders.some((one) => one === "*" || one === target || one === folderOf(target));
+    return folders.some((one) => matches(one, target) || one === folderOf(target));
   const place = (path) => {
     const inside = path.slice(home.length + 1);
     const named = layers.findIndex((layer) => inside === layer || inside.startsWith(`${layer}/`));

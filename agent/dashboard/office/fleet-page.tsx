@@ -1,7 +1,7 @@
 import { useEffect } from "preact/hooks";
 import { needsAttention } from "../../core/status/problems.ts";
-import type { Counts, FleetView, SiteLine } from "../../head-office/database/reports/views.ts";
 import { formatVersion } from "../../protocol/documents/format-version.ts";
+import type { Counts, FleetView, SiteLine } from "../../server/database/reports/views.ts";
 import { usePolled } from "../use-polled.ts";
 import { COLLECTOR, formatCount, toneOf } from "./format.ts";
 import { Apps, Causes, Rollout } from "./questions.tsx";

@@ -1,6 +1,6 @@
-import type { AppView } from "../../head-office/apps/app-view.ts";
-import type { Cause, FleetView } from "../../head-office/database/reports/views.ts";
-import type { RolloutView } from "../../head-office/fleet/rollout/rollout-view.ts";
+import type { Cause, FleetView } from "../../server/database/reports/views.ts";
+import type { AppView } from "../../server/fleet/app-view.ts";
+import type { RolloutView } from "../../server/fleet/rollout-view.ts";
 import { WithCode } from "../problem-list.tsx";
 import { formatCount, formatSites } from "./format.ts";
 import { Shares } from "./shares.tsx";

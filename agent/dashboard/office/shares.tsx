@@ -1,4 +1,4 @@
-import type { Counts } from "../../head-office/database/reports/views.ts";
+import type { Counts } from "../../server/database/reports/views.ts";
 import { formatCount, toneOf } from "./format.ts";
 
 interface SharesProps {

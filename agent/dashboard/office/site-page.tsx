@@ -1,6 +1,6 @@
 import { useEffect } from "preact/hooks";
-import type { SiteView } from "../../head-office/database/reports/views.ts";
 import { formatVersion } from "../../protocol/documents/format-version.ts";
+import type { SiteView } from "../../server/database/reports/views.ts";
 import { ProblemList } from "../problem-list.tsx";
 import { usePolled } from "../use-polled.ts";
 import { COLLECTOR, formatAge, formatCount, formatSpan, toneOf } from "./format.ts";

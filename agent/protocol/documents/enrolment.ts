@@ -112,5 +112,3 @@ function attempt<T>(run: () => T): T | undefined {
     return undefined;
   }
 }
-
-export const ENROLMENT_BYTES_MAX = 64 * 1024;

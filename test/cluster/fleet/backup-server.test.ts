@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
 import { UNIT_MS } from "../../../agent/core/config/duration.ts";
-import { PRUNE_ARGUMENTS } from "../../../agent/head-office/backups/prune-timer.ts";
+import { PRUNE_ARGUMENTS } from "../../../agent/desk/backups/prune-timer.ts";
 import { listFiles } from "../../../agent/protocol/backups/repository-files.ts";
 import { KILL_WITH_PARENT } from "../../harness/agent-place.ts";
 import { BackupClient } from "../../harness/fleet/backup-client.ts";

@@ -6,9 +6,9 @@ import { connectAsync } from "mqtt";
 import { generate, type Packet } from "mqtt-packet";
 import { type Test, t } from "tap";
 import { ROLES } from "../../../agent/core/security/access-tokens.ts";
-import { readPerson } from "../../../agent/head-office/fleet/grants.ts";
-import { usersOf } from "../../../agent/head-office/gate/user-name.ts";
+import { readPerson } from "../../../agent/desk/fleet/grants.ts";
 import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
+import { usersOf } from "../../../agent/server/gate/user-name.ts";
 import { Office } from "../../harness/fleet/desk.ts";
 import { parameter } from "../../harness/parameter.ts";
 

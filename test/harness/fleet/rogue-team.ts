@@ -1,6 +1,6 @@
 import { connectAsync, type MqttClient } from "mqtt";
 import type { Test } from "tap";
-import { teamAccount, usersOf } from "../../../agent/head-office/gate/user-name.ts";
+import { teamAccount, usersOf } from "../../../agent/server/gate/user-name.ts";
 import type { Desk } from "./desk.ts";
 
 /** Someone who has a team's key, and uses it without our commands. */

@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 
-const SINK = new URL("../../../agent/head-office/collector/sink.ts", import.meta.url).href;
+const SINK = new URL("../../../agent/server/collector/sink.ts", import.meta.url).href;
 const PROGRAM = `
   const { linesSink } = await import("${SINK}");
   const messages = Array.from({ length: 20_000 }, (_, id) => ({ id, at: 0, topic: "t", text: "x".repeat(50) }));

@@ -5,7 +5,7 @@ import { readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
 import { createProblem, type Problem } from "../../../agent/core/status/problems.ts";
-import { prepareRollout } from "../../../agent/head-office/fleet/rollout/rollout.ts";
+import { prepareRollout } from "../../../agent/desk/fleet/rollout/rollout.ts";
 import { desiredState } from "../../../agent/protocol/documents/desired-state.ts";
 import { type FleetDocument, openDocument } from "../../../agent/protocol/documents/fleet-document.ts";
 import { changeProblem } from "../../../agent/protocol/reports/change-problems.ts";

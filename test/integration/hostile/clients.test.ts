@@ -8,14 +8,14 @@ import { BrokerClient } from "../../../agent/core/bus/broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic } from "../../../agent/core/bus/topics.ts";
 import { requestUnauthenticated } from "../../../agent/core/bus/unauthenticated-request.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
-import { COLLECTOR_FLAGS, callCollector } from "../../../agent/head-office/collector/call-collector.ts";
-import { FleetBroker } from "../../../agent/head-office/fleet/broker/fleet-broker.ts";
-import type { Fleet } from "../../../agent/head-office/fleet/directory/fleet-file.ts";
-import { Repository } from "../../../agent/head-office/fleet/registry.ts";
+import { COLLECTOR_FLAGS, callCollector } from "../../../agent/desk/collector/call-collector.ts";
+import { Repository } from "../../../agent/desk/fleet/registry.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import type { BrokerAccess } from "../../../agent/protocol/link/broker-stream.ts";
 import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { openUrl } from "../../../agent/protocol/link/web.ts";
+import { FleetBroker } from "../../../agent/server/fleet/fleet-broker.ts";
+import type { Fleet } from "../../../agent/server/fleet/fleet-file.ts";
 import { Uplink } from "../../../agent/services/fleet/uplink.ts";
 import {
   type Attack,

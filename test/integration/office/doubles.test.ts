@@ -1,7 +1,7 @@
 import { type Test, t } from "tap";
-import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
-import type { Answer } from "../../../agent/head-office/database/rows/doubles.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { OfficeStore } from "../../../agent/server/database/office-store.ts";
+import type { Answer } from "../../../agent/server/database/rows/doubles.ts";
 import { series } from "../../harness/fleet/company.ts";
 import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
 

@@ -1,6 +1,6 @@
 import { type Test, t } from "tap";
-import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
 
 const SQLITE_PHOTO = "nullif(lower(hex(photo)), '')";

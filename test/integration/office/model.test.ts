@@ -1,7 +1,7 @@
 import { deepStrictEqual } from "node:assert";
 import { t } from "tap";
-import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { CAPTURED, COLUMNS, KEPT, ShopModel, type World } from "../../harness/fleet/shop-model.ts";
 import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";

@@ -1,9 +1,9 @@
 import { setTimeout as delay } from "node:timers/promises";
 import * as fc from "fast-check";
 import { t } from "tap";
-import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import type { Batch, Receipt } from "../../../agent/protocol/link/private-message.ts";
+import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { changesOf } from "../../harness/fleet/thief.ts";
 import { openDatabases } from "../../harness/fleet/wired-site.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";

@@ -5,11 +5,11 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 import { RowSpool } from "../../../agent/cli/tables/row-spool.ts";
-import { openPostgres } from "../../../agent/head-office/database/postgres.ts";
-import { requireTls } from "../../../agent/head-office/database/postgres-tls.ts";
-import { readPostgres } from "../../../agent/head-office/tables/read-postgres.ts";
-import { toList } from "../../../agent/head-office/tables/table-lines.ts";
-import { inferLayout } from "../../../agent/head-office/tables/table-schema.ts";
+import { readPostgres } from "../../../agent/desk/tables/read-postgres.ts";
+import { toList } from "../../../agent/desk/tables/table-lines.ts";
+import { inferLayout } from "../../../agent/desk/tables/table-schema.ts";
+import { openPostgres } from "../../../agent/server/database/postgres.ts";
+import { requireTls } from "../../../agent/server/database/postgres-tls.ts";
 import { Postgres } from "../../harness/postgres.ts";
 
 const directory = await mkdtemp(join(tmpdir(), "trivet-erp-"));

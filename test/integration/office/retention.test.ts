@@ -1,7 +1,7 @@
 import { t } from "tap";
-import { DAY_MS } from "../../../agent/head-office/database/history.ts";
-import { OfficeStore } from "../../../agent/head-office/database/office-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { DAY_MS } from "../../../agent/server/database/history.ts";
+import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { changesOf } from "../../harness/fleet/thief.ts";
 import { openDatabases } from "../../harness/fleet/wired-site.ts";
 

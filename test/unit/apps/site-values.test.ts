@@ -1,6 +1,6 @@
 // biome-ignore-all lint/suspicious/noTemplateCurlyInString: these are the placeholders of manifests.
 import { t } from "tap";
-import { parseSiteValues } from "../../../agent/head-office/apps/site-values.ts";
+import { parseSiteValues } from "../../../agent/desk/apps/site-values.ts";
 import { render } from "../../../agent/protocol/apps/placeholders.ts";
 import type { Release } from "../../../agent/protocol/apps/release.ts";
 

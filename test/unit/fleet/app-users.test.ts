@@ -1,6 +1,6 @@
 import { readFileSync } from "node:fs";
 import { t } from "tap";
-import { APP_USERS } from "../../../agent/head-office/fleet/directory/secrets.ts";
+import { APP_USERS } from "../../../agent/desk/fleet/directory/secrets.ts";
 import { projectPath } from "../../harness/project.ts";
 
 t.test("mosquitto.acl lists exactly the APP_USERS, each with the rights of `rollout`", async (t) => {

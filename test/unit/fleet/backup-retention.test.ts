@@ -1,6 +1,6 @@
 import { t } from "tap";
 import { UNIT_MS } from "../../../agent/core/config/duration.ts";
-import { selectKept } from "../../../agent/head-office/backups/retention.ts";
+import { selectKept } from "../../../agent/desk/backups/retention.ts";
 import type { Backup } from "../../../agent/protocol/backups/backup.ts";
 
 const NOW_MS = Date.UTC(2027, 5, 15, 12);

@@ -3,7 +3,7 @@ import { Ajv } from "ajv";
 import { loadAll } from "js-yaml";
 import t from "tap";
 import { SETTINGS, type Setting } from "../../../agent/core/config/settings.ts";
-import { editorSchema } from "../../../agent/head-office/fleet/directory/editor-schema.ts";
+import { editorSchema } from "../../../agent/desk/fleet/directory/editor-schema.ts";
 import { isJsonObject } from "../../../agent/platform/encoding/codec.ts";
 import { projectPath } from "../../harness/project.ts";
 

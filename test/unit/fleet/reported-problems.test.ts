@@ -1,13 +1,9 @@
 import { t } from "tap";
 import { createProblem, type Problem } from "../../../agent/core/status/problems.ts";
-import {
-  listStanding,
-  progressOf,
-  sentDocument,
-} from "../../../agent/head-office/fleet/rollout/site-progress.ts";
-import { summarizeSite } from "../../../agent/head-office/fleet/show-sites.ts";
+import { listStanding, progressOf, sentDocument } from "../../../agent/desk/fleet/rollout/site-progress.ts";
 import { parseReport } from "../../../agent/protocol/reports/report-format.ts";
 import { reportProblems } from "../../../agent/protocol/reports/reported-problems.ts";
+import { summarizeSite } from "../../../agent/server/fleet/site-status.ts";
 import { SAMPLE_REPORT, sampleBox } from "../../harness/fleet/sample-report.ts";
 
 t.test("reportProblems() leaves out remedies, and figures that keep changing", async (t) => {

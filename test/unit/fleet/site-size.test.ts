@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { sizeOfSite } from "../../../agent/head-office/fleet/site-size.ts";
+import { sizeOfSite } from "../../../agent/desk/fleet/site-size.ts";
 import { SAMPLE_REPORT, sampleBox } from "../../harness/fleet/sample-report.ts";
 
 function sizeOf(enrolled: unknown, reported: number): number {

@@ -8,8 +8,8 @@ import type { CsvFormat } from "../../../agent/cli/tables/csv-flags.ts";
 import { readCsv } from "../../../agent/cli/tables/read-csv.ts";
 import { RowSpool } from "../../../agent/cli/tables/row-spool.ts";
 import { loadSqliteWasm } from "../../../agent/core/store/engine/sqlite-wasm.ts";
-import { toList } from "../../../agent/head-office/tables/table-lines.ts";
-import { inferLayout, readSchemas } from "../../../agent/head-office/tables/table-schema.ts";
+import { toList } from "../../../agent/desk/tables/table-lines.ts";
+import { inferLayout, readSchemas } from "../../../agent/desk/tables/table-schema.ts";
 import { ROWS_BYTES_MAX } from "../../../agent/protocol/apps/release.ts";
 
 /** Reads a file into the table `item`, as `trivet import` does and as `trivet table publish` does. */

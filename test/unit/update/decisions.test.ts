@@ -7,8 +7,8 @@ import { t } from "tap";
 import { optionalTimeWindow } from "../../../agent/core/config/setting-kind.ts";
 import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import { createProblem } from "../../../agent/core/status/problems.ts";
-import { withSoftware } from "../../../agent/head-office/fleet/build-artifact.ts";
-import { prepareRollout } from "../../../agent/head-office/fleet/rollout/rollout.ts";
+import { withSoftware } from "../../../agent/desk/fleet/build-artifact.ts";
+import { prepareRollout } from "../../../agent/desk/fleet/rollout/rollout.ts";
 import {
   checkOrder,
   type InstalledRelease,

@@ -1,0 +1,181 @@
+import type { KeyObject } from "node:crypto";
+import { type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import { didYouMean } from "../../core/config/config-error.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import {
+  type Catalog,
+  type CatalogEntry,
+  entryOf,
+  openCatalog,
+  parseCatalog,
+  signCatalog,
+} from "../../protocol/apps/catalog.ts";
+import { REGISTRY_LOGIN, seal, unseal, wrapSealingKeys } from "../../protocol/keys/sealing.ts";
+import { formatKeyLine, keyOfLine, parseTrustedKey } from "../../protocol/keys/signature.ts";
+import { followSuccessions } from "../../protocol/keys/succession.ts";
+import type { BrokerUrl } from "../../protocol/link/broker-url.ts";
+import { fleetTopics } from "../../protocol/link/topics.ts";
+import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
+import { FLEET_FILE } from "../../server/fleet/fleet-file.ts";
+import { Copy } from "../../server/fleet/published.ts";
+import { withBrokerLogin } from "../../server/fleet/with-broker.ts";
+import { readSealingKeys, SEALING_KEY } from "../fleet/directory/secrets.ts";
+import { Repository, readSitesLogin } from "../fleet/registry.ts";
+import { nextVersion } from "../fleet/signers.ts";
+import { PublishedApp } from "./published-app.ts";
+import { readShipper, type Shipper } from "./shipper.ts";
+
+/** Connects to the broker as the shipper, reads the catalog, and disconnects when `act` has settled. */
+export function withSession<T>(
+  args: ParsedArguments,
+  act: (session: Session) => Promise<T>,
+  shipper = readShipper(args),
+): Promise<T> {
+  return shipper.withLogin((login) =>
+    withBrokerLogin(
+      () => login,
+      args,
+      async (broker) => act(await new Session({ shipper, broker, login, args }).refresh()),
+      shipper.fleet,
+    ),
+  );
+}
+
+/** Like `withSession`, for the app that the first operand names. A team may leave that out. */
+export function withApp<T>(args: ParsedArguments, act: (app: PublishedApp) => Promise<T>): Promise<T> {
+  return withSession(args, async (session) =>
+    act(await session.open(args.operand || session.shipper.app || "")),
+  );
+}
+
+interface SessionOptions {
+  readonly shipper: Shipper;
+  readonly broker: FleetBroker;
+  readonly login: BrokerUrl["login"];
+  readonly args: ParsedArguments;
+}
+
+/** One connection to the fleet's broker, and the catalog of apps that it has. */
+export class Session {
+  readonly shipper: Shipper;
+  readonly broker: FleetBroker;
+  readonly #options: SessionOptions;
+  readonly #copy: Copy<Catalog>;
+
+  constructor(options: SessionOptions) {
+    const { shipper, broker } = options;
+    const { fleet } = shipper.fleet;
+    this.#options = options;
+    this.shipper = shipper;
+    this.broker = broker;
+    this.#copy = new Copy({
+      topic: fleetTopics({ fleet, site: "" }).catalog,
+      file: shipper.app === null ? "apps.json" : null,
+      open: (bytes) => openCatalog(bytes, fleet, this.#trust(parseCatalog(bytes))),
+      versionOf: ({ version }) => version,
+    });
+  }
+
+  /** Null until the fleet's first app. */
+  get catalog(): Catalog | null {
+    return this.#copy.newest?.content ?? null;
+  }
+
+  get artifactKeys(): readonly KeyObject[] {
+    return this.#trust(this.catalog);
+  }
+
+  /** The names of the apps that the shipper may see. */
+  get names(): readonly string[] {
+    return Object.keys(this.catalog?.apps ?? {}).filter((name) => (this.shipper.app ?? name) === name);
+  }
+
+  /** True if the fleet's directory has another registry than the catalog, or another login for it. */
+  get hasNewRegistry(): boolean {
+    const [{ catalog }, { app, fleet }] = [this, this.shipper];
+    if (app !== null || catalog === null) return false;
+    const scope = { fleet: fleet.fleet, app: REGISTRY_LOGIN };
+    const login = catalog.login ? unseal(catalog.login, readSealingKeys(), scope) : null;
+    return catalog.registry !== fleet.registry || login !== readSitesLogin();
+  }
+
+  /** Reads the catalog. The operator publishes it again if the broker has lost it. */
+  async refresh(): Promise<this> {
+    const { broker, shipper } = this;
+    const retained = await broker.retainedOn(this.#copy.topic);
+    const newest = this.#copy.update(retained);
+    if (shipper.app === null && newest !== null && !retained?.equals(newest.bytes)) {
+      if (readSealingKeys().length > 1) await this.sendSealingKeys();
+      await broker.retain(this.#copy, newest.bytes);
+    }
+    if (newest !== null || (shipper.app === null && retained === null)) return this;
+    throw new TrivetError(
+      "untrusted",
+      shipper.app === null
+        ? "The list of apps on the broker is not signed with this artifact key. Use the fleet's current one."
+        : "The broker has no valid list of apps. The operator publishes it again with trivet app list.",
+    );
+  }
+
+  /** Retains the sealing keys for each site. A site needs that only if the key has changed since it was enrolled. */
+  async sendSealingKeys(): Promise<void> {
+    const [{ fleet, sites }, pems] = [this.shipper.fleet, readTextFile(SEALING_KEY)];
+    for (const [site, { key }] of Object.entries(sites)) {
+      const own = { fleet, site, identity: parseTrustedKey(key, FLEET_FILE) };
+      await this.broker.send(fleetTopics(own).sealingKeys, wrapSealingKeys(pems, own), true);
+    }
+  }
+
+  /** Replaces entries of the catalog, and brings the rest of it up to date with the fleet's directory. Hold the directory's lock. */
+  async publishCatalog(
+    entries: Readonly<Record<string, CatalogEntry>>,
+    key = this.shipper.key,
+  ): Promise<void> {
+    await this.refresh();
+    const { fleet, registry, successions } = this.shipper.fleet;
+    if (registry === null)
+      throw new UsageError('This fleet has no registry. Put its URL into "registry" in fleet.json');
+    const [sealingKey] = readSealingKeys();
+    const login = readSitesLogin();
+    const catalog = {
+      ...{ fleet, registry, version: nextVersion(0, this.catalog?.version ?? 0, false) },
+      ...(login && { login: seal(login, sealingKey, { fleet, app: REGISTRY_LOGIN }) }),
+      sealingKey: formatKeyLine(sealingKey),
+      successions: successions?.artifact ?? [],
+      apps: { ...this.catalog?.apps, ...entries },
+    };
+    await this.broker.retain(this.#copy, signCatalog(catalog, key));
+  }
+
+  /** Reads an app's document. Rejects with a `UsageError` if the shipper has no such app. `entry` stands in for the catalog's. */
+  async open(name: string, entry?: CatalogEntry): Promise<PublishedApp> {
+    const { shipper, login, args } = this.#options;
+    if ((shipper.app ?? name) !== name) throw new UsageError(`This key is only for the app ${shipper.app}`);
+    const known = entry ?? (this.catalog ? entryOf(this.catalog, name) : undefined);
+    if (known === undefined)
+      throw new UsageError(
+        name
+          ? `The fleet has no app ${name}${didYouMean(name, this.names)}`
+          : "Name the app. To list them, run trivet app list",
+      );
+    const isListed = known.team?.keys.some(({ key }) => key === formatKeyLine(shipper.key));
+    if (shipper.app !== null && !isListed)
+      throw new TrivetError("refused", "This key has been revoked or replaced.");
+    const sealingKey = this.catalog ? keyOfLine(this.catalog.sealingKey) : readSealingKeys()[0];
+    const fleet = {
+      ...shipper.fleet,
+      ...(shipper.app !== null && this.catalog && { registry: this.catalog.registry }),
+    };
+    const repository = new Repository(fleet, `apps/${name}`, login, args);
+    return new PublishedApp({ session: this, name, entry: known, sealingKey, repository }).refresh();
+  }
+
+  #trust(catalog: Catalog | null): readonly KeyObject[] {
+    const { artifactKey, app, fleet } = this.shipper;
+    // While `trivet fleet rekey artifact` runs, the operator has both keys.
+    return app === null
+      ? [artifactKey, ...followSuccessions([artifactKey], fleet.successions?.artifact ?? []).keys]
+      : followSuccessions([artifactKey], catalog?.successions ?? []).keys;
+  }
+}

@@ -1,0 +1,264 @@
+import { setTimeout as delay } from "node:timers/promises";
+import {
+  EXIT_CODE,
+  type FlagSpec,
+  type ParsedArguments,
+  printLines,
+  printResult,
+  UsageError,
+} from "../../cli/command.ts";
+import { UNIT_MS } from "../../core/config/duration.ts";
+import { count } from "../../platform/text/count.ts";
+import { drawTable, LiveScreen } from "../../platform/text/text-table.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { APP_STATES, readEvidence } from "../../protocol/apps/app-report.ts";
+import { viewApp } from "../../server/fleet/app-view.ts";
+import type { RolloutView } from "../../server/fleet/rollout-view.ts";
+import { reconnecting } from "../fleet/rollout/rollout-run.ts";
+import type { PublishedApp } from "./published-app.ts";
+import { withApp, withSession } from "./session.ts";
+
+/** A site's state, worst first. A site is `behind` until it has the published document. */
+const STATES = [...APP_STATES.slice(0, 2), "behind", "unknown", ...APP_STATES.slice(2)] as const;
+const [ROWS_MAX, CAUSES_MAX, HISTORY_MAX] = [20, 8, 100];
+const [PAST_MAX, PAST_MS] = [3, 7 * UNIT_MS.d];
+const BAR_WIDTH = 30;
+const WATCH_MS = 2_000;
+
+export const WATCH_FLAG: FlagSpec = { name: "watch", doc: "keep the output up to date, until Ctrl-C" };
+
+/** Lists the apps that have Kubernetes' objects, or those that have tables. Resolves with exit code 3 if one is in trouble anywhere. */
+export async function list(args: ParsedArguments, kind: "apps" | "tables"): Promise<number> {
+  const names = await withSession(args, async ({ names, catalog }) =>
+    names.filter((name) => (catalog?.apps[name]?.tables ? "tables" : "apps") === kind),
+  );
+  const apps = [];
+  // The broker limits the wildcards of one connection.
+  for (const name of names)
+    apps.push(
+      await withSession(args, async (session) => {
+        const app = await session.open(name);
+        const { namespace, tables, team } = app.entry;
+        const keys =
+          team?.keys.map(({ name, expiresS }) => `${name} until ${formatTime(expiresS).slice(0, 10)}`) ?? [];
+        return {
+          name,
+          ...(tables ? { tables } : { namespace }),
+          release: describeRelease(app),
+          keys,
+          sites: await rateSites(app),
+        };
+      }),
+    );
+  const rows = apps.map(({ name, release, keys, sites, ...app }) => [
+    name,
+    "tables" in app ? app.tables.join(", ") : app.namespace,
+    release,
+    tally(sites),
+    keys.join(", ") || "-",
+  ]);
+  const table = drawTable(
+    ["APP", kind === "apps" ? "NAMESPACE" : "TABLES", "RELEASE", "SITES", "KEYS"],
+    rows,
+  );
+  const result = apps.map(({ sites, ...app }) => ({ ...app, sites: tally(sites) }));
+  printResult(
+    args,
+    result,
+    rows.length > 0
+      ? table
+      : `The fleet has no ${kind}. To add one, run trivet ${kind === "apps" ? "app deploy" : "table publish"}.`,
+  );
+  return exitCodeOf(apps.flatMap(({ sites }) => sites));
+}
+
+/** Shows an app across the fleet, or at one site. Resolves with exit code 3 if it is in trouble anywhere. */
+export function status(args: ParsedArguments): Promise<number> {
+  if (args.has(WATCH_FLAG.name)) return watch(args);
+  return withApp(args, async (app) => {
+    const result = await readStatus(app, args.operands[1]);
+    printResult(args, result, formatStatus(result));
+    return exitCodeOf(result.sites);
+  });
+}
+
+/** The sites report by themselves, so watching costs them nothing. */
+function watch(args: ParsedArguments): Promise<never> {
+  const [, only] = args.operands;
+  const screen = process.stdout.isTTY && !args.has("json") ? new LiveScreen() : { show: printLines };
+  let shown = "";
+  process.once("SIGINT", () => process.exit(EXIT_CODE.done));
+  return reconnecting((onConnected) =>
+    withApp(args, async (app) => {
+      onConnected();
+      await app.followDocument();
+      let isConnected = true;
+      void app.session.broker.closed.then(() => {
+        isConnected = false;
+      });
+      for (; isConnected; await delay(WATCH_MS)) {
+        const result = await readStatus(app, only);
+        const lines = args.has("json") ? [JSON.stringify(result)] : formatStatus(result);
+        if (lines.join("\n") !== shown) screen.show(lines);
+        shown = lines.join("\n");
+      }
+      throw new TrivetError("broker-unreachable", "The broker has closed the connection.");
+    }),
+  );
+}
+
+async function readStatus(app: PublishedApp, only: string | undefined) {
+  const sites = (await rateSites(app)).filter(({ site }) => site === (only ?? site));
+  if (only !== undefined && sites.length === 0) throw new UsageError(`The fleet has no site ${only}`);
+  const counts = new Map<string, number>();
+  for (const { reason } of sites) if (reason) counts.set(reason, (counts.get(reason) ?? 0) + 1);
+  const causes = Array.from(counts, ([reason, count]) => ({ reason, count }));
+  causes.sort((one, other) => other.count - one.count);
+  const view = viewApp(app.name, app.document, sites);
+  return { ...view, rollout: only ? null : view.rollout, release: describeRelease(app), causes, sites };
+}
+
+/** The summary comes first, because `--watch` shows only as much as fits into the window. */
+function formatStatus(result: Awaited<ReturnType<typeof readStatus>>): readonly string[] {
+  const { app, release, releases, causes, rollout, sites } = result;
+  const rows = sites
+    .slice(0, ROWS_MAX)
+    .map(({ site, state, isOnline, wanted, running, reason }) => [
+      site,
+      isOnline ? state : `${state} (offline)`,
+      running === wanted ? `${running ?? "-"}` : `${running ?? "-"} -> ${wanted ?? "-"}`,
+      reason ?? "",
+    ]);
+  const worst = sites.find(({ evidence }) => evidence !== null);
+  const overview = [
+    causes.slice(0, CAUSES_MAX).map(({ reason, count: total }) => `At ${count(total, "site")}: ${reason}`),
+    releases.slice(0, CAUSES_MAX).map(([number, total]) => {
+      const bar = "#".repeat(Math.ceil((BAR_WIDTH * total) / sites.length));
+      return `Release ${`${number}`.padEnd(4)} ${bar.padEnd(BAR_WIDTH, ".")} ${count(total, "site")}`;
+    }),
+  ];
+  const blocks = [
+    [`${app}, release ${release}, at ${count(sites.length, "site")}: ${tally(sites)}.`],
+    ...(sites.length > 1 ? overview : []),
+    rollout ? formatRollout(rollout) : [],
+    formatPastFailures(app, sites),
+    [
+      ...drawTable(["SITE", "STATE", "RELEASE", "PROBLEM"], rows),
+      ...(sites.length > rows.length ? [`and ${sites.length - rows.length} more: see --json`] : []),
+    ],
+    worst ? [`At ${worst.site}:`, ...(worst.evidence ?? "").split("\n")] : [],
+  ];
+  return blocks
+    .filter((lines) => lines.length > 0)
+    .flatMap((lines, nth) => (nth > 0 ? ["", ...lines] : lines));
+}
+
+/** Lists the latest failures that are over, while their logs are still kept. */
+function formatPastFailures(app: string, sites: Rated): readonly string[] {
+  const past = sites
+    .flatMap(({ site, reason, lastFailure }) =>
+      lastFailure && lastFailure.reason !== reason ? { site, ...lastFailure } : [],
+    )
+    .filter(({ atMs }) => atMs > Date.now() - PAST_MS)
+    .sort((one, other) => other.atMs - one.atMs);
+  if (past[0] === undefined) return [];
+  const timeOf = ({ atMs }: (typeof past)[number]) => formatTime(Math.ceil(atMs / 1_000));
+  return [
+    `Earlier failures, at ${count(past.length, "site")}:`,
+    ...past
+      .slice(0, PAST_MAX)
+      .map((each) => `  ${timeOf(each)} ${each.site}, release ${each.release}: ${each.reason}`),
+    `To see why, run: trivet app logs ${app} --site ${past[0].site} --until ${timeOf(past[0])} --tail 200`,
+  ];
+}
+
+function formatRollout({ title, isUndone, steps }: RolloutView): readonly string[] {
+  const width = Math.max(...steps.map(({ label }) => label.length));
+  return [
+    `${title}: ${isUndone ? "the rollout was undone" : "rolling out"}`,
+    ...steps.map(({ label, isCurrent, stages, failed }) => {
+      const counts = stages.map(([stage, total]) => `${total} ${stage}`).join(", ") || "adds no site";
+      const names = failed.length > 0 ? ` (failed at ${failed.join(", ")})` : "";
+      return `${isCurrent ? ">" : " "} ${label.padEnd(width)}  ${counts}${names}`;
+    }),
+  ];
+}
+
+export function history(args: ParsedArguments): Promise<void> {
+  return withApp(args, async (app) => {
+    const { all, sites, rollout } = app.document;
+    const replaced = new Set<number | null>();
+    const stateOf = (number: number): string => {
+      const pinned = Object.values(sites).filter(({ release }) => release?.number === number).length;
+      if (rollout?.target.release?.number === number) return "rolling out";
+      if (all.release?.number === number) return "deployed";
+      if (pinned > 0) return `deployed at ${count(pinned, "site")}`;
+      return replaced.has(number) ? "superseded" : "withdrawn";
+    };
+    const releases = [];
+    for await (const { id, release } of app.history()) {
+      const { at, by, description, replaces } = release;
+      replaced.add(replaces);
+      if (
+        releases.unshift({
+          release: id.number,
+          at: formatTime(at),
+          by,
+          state: stateOf(id.number),
+          description,
+        }) === HISTORY_MAX
+      )
+        break;
+    }
+    const rows = releases.map((release) => Object.values(release).map(String));
+    printResult(args, releases, drawTable(["RELEASE", "MADE", "BY", "STATE", "DESCRIPTION"], rows));
+  });
+}
+
+async function rateSites(app: PublishedApp) {
+  const { fleet, key } = app.session.shipper;
+  const rated = Array.from(await app.sites(), ([site, { isOnline, report }]) => {
+    const { wanted = null, running = null, failing = null, lastFailure = null, refusal } = report ?? {};
+    const isBehind =
+      report !== null && ((report.seen ?? 0) < app.document.version || app.isRefusedBy(report));
+    const isTroubled = report?.state === "failed" || report?.state === "unhealthy";
+    const state: (typeof STATES)[number] = isBehind && !isTroubled ? "behind" : (report?.state ?? "unknown");
+    const reason = report?.reason ?? (isBehind ? refusal?.reason : undefined);
+    return {
+      site,
+      state,
+      isOnline,
+      wanted,
+      running,
+      failing,
+      reason,
+      lastFailure,
+      evidence: report?.evidence ? readEvidence(report, fleet.fleet, key) : null,
+    };
+  });
+  return rated.sort(
+    (one, other) =>
+      STATES.indexOf(one.state) - STATES.indexOf(other.state) || one.site.localeCompare(other.site),
+  );
+}
+
+type Rated = Awaited<ReturnType<typeof rateSites>>;
+
+function tally(sites: Rated): string {
+  const counts = STATES.map((state) => `${sites.filter((site) => site.state === state).length} ${state}`);
+  return counts.filter((text) => !text.startsWith("0 ")).join(", ") || "none";
+}
+
+function exitCodeOf(sites: Rated): number {
+  return sites.some(({ state }) => ["failed", "unhealthy", "waiting"].includes(state))
+    ? EXIT_CODE.degraded
+    : EXIT_CODE.done;
+}
+
+function describeRelease({ document: { all, rollout } }: PublishedApp): string {
+  return `${all.release?.number ?? "none"}${rollout ? ` (rolling out ${rollout.target.release?.number})` : ""}`;
+}
+
+function formatTime(unixS: number): string {
+  return new Date(1_000 * unixS).toJSON()?.replace(".000", "") ?? "-";
+}

@@ -1,0 +1,190 @@
+import { type CommandGroup, JSON_FLAG } from "../../cli/command.ts";
+import { collect, MESSAGE_DAYS_FLAG, QUOTA_FLAG } from "../../server/collector/collect.ts";
+import { QUERY_FLAGS, query } from "../../server/collector/query.ts";
+import { INSTALL_FLAG, installService } from "../../server/collector/service.ts";
+import { DEFAULT_ADDRESS, TOKEN_FILE } from "../../server/collector/web-server.ts";
+import { DEFAULT_FILE } from "../../server/database/sqlite-file.ts";
+import { exclusively } from "../../server/fleet/fleet-file.ts";
+import { COLLECTOR_KEY } from "../../server/fleet/secret-files.ts";
+import { BROKER_FLAGS, LOGIN_FLAGS } from "../../server/fleet/with-broker.ts";
+import { KEEP_FLAG, prune } from "../apps/prune.ts";
+import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
+import { FLEET_KEY, GRANT_KEY } from "../fleet/directory/secrets.ts";
+import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
+import { INIT_FLAGS, init } from "../fleet/init.ts";
+import { get, plan, publish, seal } from "../fleet/publish.ts";
+import { REGISTRY_LOGIN_FLAG } from "../fleet/registry.ts";
+import { showSites } from "../fleet/show-sites.ts";
+import { upgrade } from "../fleet/upgrade/upgrade.ts";
+import { rekeyFleet } from "../rekey.ts";
+
+import { SKIP } from "./rollout.ts";
+
+export const fleetCommand: CommandGroup = {
+  name: "fleet",
+  summary: "create a fleet of sites, configure them, and collect their health and data",
+  subcommands: [
+    {
+      name: "init",
+      summary: "create a fleet in this directory: its keys, its document and its server's configuration",
+      operands: "NAME",
+      flags: [...INIT_FLAGS, JSON_FLAG],
+      examples: {
+        "trivet fleet init shop --host office.example":
+          "also writes server/, which runs Mosquitto and nginx on that machine",
+        "trivet fleet init shop --broker mqtts://mqtt.example:8883": "uses a broker that you already run",
+      },
+      run: exclusively(init),
+    },
+    {
+      name: "upgrade",
+      summary: "bring this directory and its server/ up to date, after you have installed a new release",
+      flags: [GRANT_KEY, JSON_FLAG],
+      examples: { "trivet fleet upgrade": "keeps the passwords, the CA and your edits" },
+      run: exclusively(upgrade),
+    },
+    {
+      name: "status",
+      summary: "show the health of all sites, or the details of one",
+      operands: "[SITE]",
+      flags: [
+        { name: "behind", doc: "list only sites that have a problem or lack the latest documents" },
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet status":
+          "lists the worst site first; exits with 3 if a site has a problem, or 4 if one refuses writes",
+        "trivet fleet status 0421": "lists all problems of site 0421",
+      },
+      run: showSites,
+    },
+    {
+      name: "doctor",
+      summary: "check that the broker can serve a fleet, and say what to fix",
+      operands: "[SITE]",
+      flags: [BROKER_NODE, ...BROKER_FLAGS],
+      examples: {
+        "trivet fleet doctor": "exits with 3 if there is a problem",
+        "trivet fleet doctor 0421": "also checks the rights of site 0421, if it is offline",
+      },
+      run: doctor,
+    },
+    {
+      name: "get",
+      summary: "print the published document of the fleet, or of one site",
+      operands: "[SITE]",
+      flags: BROKER_FLAGS,
+      examples: { "trivet fleet get > fleet.yaml": "saves the current document for editing" },
+      run: get,
+    },
+    {
+      name: "plan",
+      summary: "show what publishing a document (default fleet.yaml) would change",
+      operands: "[FILE]",
+      flags: BROKER_FLAGS,
+      examples: {
+        "trivet fleet plan": "lists the changes and the affected sites, and publishes nothing",
+      },
+      run: plan,
+    },
+    {
+      name: "publish",
+      summary: "validate, sign and publish a document (default fleet.yaml)",
+      operands: "[FILE]",
+      flags: [
+        FLEET_KEY,
+        {
+          name: "new-key",
+          placeholder: "FILE",
+          doc: "rotate to this signing key; pass both keys until every site has the new one",
+        },
+        { name: "replace", doc: "publish even if the file is not based on the published version" },
+        SKIP,
+        ...BROKER_FLAGS,
+      ],
+      examples: {
+        "trivet fleet publish": "sends the document to all sites at once",
+      },
+      run: exclusively(publish),
+    },
+    {
+      name: "seal",
+      summary: "encrypt a secret from standard input so that only one site can read it",
+      operands: "SITE",
+      flags: [JSON_FLAG],
+      examples: { "trivet fleet seal 0421 <pin.txt": "prints a value to put into a document" },
+      run: seal,
+    },
+    {
+      name: "rekey",
+      summary: "replace the grant key, the artifact key, the apps' sealing key or the server's CA",
+      operands: "grant|artifact|sealing|ca",
+      flags: [FLEET_KEY, ...BROKER_FLAGS],
+      examples: {
+        "trivet fleet rekey sealing": "after a theft; lists the apps' secrets that must change",
+        "trivet fleet rekey grant": "the grants in fleet.json stay valid, and any forged ones end",
+        "trivet fleet rekey artifact": "the published software stays valid",
+      },
+      run: exclusively(rekeyFleet),
+    },
+    {
+      name: "prune",
+      summary: "delete old releases and artifacts from the registry",
+      flags: [KEEP_FLAG, REGISTRY_LOGIN_FLAG, ...BROKER_FLAGS],
+      examples: { "trivet fleet prune --keep 5": "keeps the newest five, and all that a site should run" },
+      run: prune,
+    },
+    {
+      name: "collect",
+      summary: "receive the sites' data and reports at head office, and serve its page, until it is stopped",
+      flags: [
+        {
+          name: "into",
+          placeholder: "DATABASE",
+          doc: `postgres://USER@HOST/DATABASE, an SQLite file, or - for JSON lines (TRIVET_FLEET_INTO; default ${DEFAULT_FILE})`,
+        },
+        {
+          name: "http",
+          placeholder: "HOST:PORT",
+          doc: `where to serve the page and the metrics, or off (default ${DEFAULT_ADDRESS}, or off for JSON lines)`,
+        },
+        TOKEN_FILE,
+        { name: "part", placeholder: "N/COUNT", doc: "serve only this part of the sites, such as 2/4" },
+        QUOTA_FLAG,
+        MESSAGE_DAYS_FLAG,
+        INSTALL_FLAG,
+        COLLECTOR_KEY,
+        ...LOGIN_FLAGS,
+      ],
+      examples: {
+        "trivet fleet collect": `keeps the tables of all sites in ${DEFAULT_FILE}`,
+        "trivet fleet collect --into postgres://trivet@db.example/shop": "keeps them in PostgreSQL",
+        "sudo trivet fleet collect --install": "keeps the collector running, also after a reboot",
+      },
+      run: (args) => (args.has(INSTALL_FLAG.name) ? installService(args) : collect(args)),
+    },
+    {
+      name: "sql",
+      summary: "query the collector's SQLite file",
+      operands: "STATEMENT",
+      flags: QUERY_FLAGS,
+      examples: {
+        'trivet fleet sql "SELECT site, sum(cents) FROM sale GROUP BY site"':
+          "works while the collector runs",
+      },
+      run: query,
+    },
+    {
+      name: "verify",
+      summary: "compare a site's table with head office's copy, and have the site send what differs",
+      operands: "SITE TABLE",
+      flags: VERIFY_FLAGS,
+      examples: {
+        "trivet fleet verify 0421 sale": "deletes no row; exits with 3 if the two still differ",
+        "trivet fleet verify 0421 sale --doubles drop":
+          "deletes the earlier copies of rows that have returned",
+      },
+      run: verify,
+    },
+  ],
+};

@@ -1,0 +1,176 @@
+import { createReadStream, existsSync } from "node:fs";
+import {
+  type Command,
+  type CommandGroup,
+  type FlagSpec,
+  JSON_FLAG,
+  type ParsedArguments,
+  printResult,
+  UsageError,
+} from "../../cli/command.ts";
+import { installCommand, installStatusCommand } from "../../cli/commands/update.ts";
+import { readTextFile } from "../../cli/read-text-file.ts";
+import {
+  type OpenArtifact,
+  openArtifact,
+  verifyFiles,
+  writeArtifact,
+} from "../../protocol/artifacts/artifact.ts";
+import { parseTrustedKey, verifySigned } from "../../protocol/keys/signature.ts";
+import { exclusively } from "../../server/fleet/fleet-file.ts";
+import { BROKER_FLAGS } from "../../server/fleet/with-broker.ts";
+import { BUILD_FLAGS, buildFromFiles, planBuilds, signed } from "../fleet/build-artifact.ts";
+import { artifactKeyFlag, FLEET_KEY } from "../fleet/directory/secrets.ts";
+import { ARTIFACT_KEY, add, DESTINATION_FLAGS, deploy, ENTRY_FLAGS } from "../fleet/install.ts";
+import { patch } from "../fleet/patch.ts";
+import { RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
+import { publishCommand } from "./update-publish.ts";
+
+const KEY = artifactKeyFlag();
+
+const ROLLOUT_FLAGS: readonly FlagSpec[] = [
+  FLEET_KEY,
+  ARTIFACT_KEY,
+  {
+    name: "window",
+    placeholder: "WINDOW",
+    doc: 'set the update window, such as "02:00-05:00 Europe/Vienna" or always',
+  },
+  ...STEP_FLAGS,
+  ...RUN_FLAGS,
+  SKIP,
+];
+
+const deployCommand: Command = {
+  name: "deploy",
+  summary: "roll out software: build and sign an artifact, publish it in steps, and watch the sites",
+  operands: "FILE...",
+  flags: [...ENTRY_FLAGS, ...ROLLOUT_FLAGS, ...BUILD_FLAGS, ...BROKER_FLAGS],
+  examples: {
+    "trivet update deploy trivet_*.deb trivet-node_*.deb --pilots 0007":
+      "updates site 0007 first, and stops if a box has to roll back",
+  },
+  run: deploy,
+};
+
+const patchCommand: Command = {
+  name: "patch",
+  summary: "roll out the distribution's security updates, which cannot be rolled back",
+  flags: [
+    ...DESTINATION_FLAGS,
+    ...ROLLOUT_FLAGS,
+    { name: "retry", doc: "start although the last patch rollout has failed or was undone" },
+    ...BROKER_FLAGS,
+  ],
+  examples: {
+    "trivet update patch --pilots 0007":
+      "patches site 0007 first, one box at a time, and reboots the boxes that need it",
+  },
+  run: patch,
+};
+
+const createCommand: Command = {
+  name: "create",
+  summary: "pack files into an artifact",
+  operands: "ARTIFACT FILE...",
+  flags: [...BUILD_FLAGS, { ...KEY, doc: `${KEY.doc}. Without a key, the artifact is unsigned` }, JSON_FLAG],
+  examples: {
+    "trivet update create app-12.tvt app_12_arm64.deb --name app --version 12 --key artifact.key":
+      "packs and signs a Debian package",
+  },
+  async run(args) {
+    const [path = "", ...files] = args.operands;
+    const key = args.has("key") || existsSync(KEY.defaultPath) ? KEY.read(args) : null;
+    const [build, other] = planBuilds(files, args);
+    if (build === undefined || other !== undefined)
+      throw new UsageError("The packages are for several architectures. Create one artifact for each");
+    await buildFromFiles(path, build, key);
+    return printManifest(args);
+  },
+};
+
+const signCommand: Command = {
+  name: "sign",
+  summary: "add a signature to an artifact",
+  operands: "ARTIFACT",
+  flags: [KEY, JSON_FLAG],
+  examples: {
+    "trivet update sign app-12.tvt --key artifact.key": "signs it, and keeps signatures made with other keys",
+  },
+  async run(args) {
+    await writeArtifact(args.operand, signed(await open(args.operand), KEY.read(args)));
+    return printManifest(args);
+  },
+};
+
+const showCommand: Command = {
+  name: "show",
+  summary: "list an artifact's files and signatures, and with --key verify them",
+  operands: "ARTIFACT",
+  flags: [
+    { name: "key", placeholder: "FILE", doc: "the public key; without it, nothing is verified" },
+    JSON_FLAG,
+  ],
+  examples: {
+    "trivet update show app-12.tvt --key artifact.key.pem":
+      "fails if the artifact is corrupt, or not signed with this key",
+  },
+  async run(args) {
+    const keyPath = args.text("key");
+    if (keyPath !== undefined) await verify(await open(args.operand), keyPath);
+    return printManifest(args);
+  },
+};
+
+const addCommand: Command = {
+  name: "add",
+  summary: "write an artifact's entry into a document",
+  operands: "ARTIFACT",
+  flags: [
+    ...ENTRY_FLAGS,
+    { name: "document", placeholder: "FILE", doc: "the document to edit (default fleet.yaml)" },
+    JSON_FLAG,
+  ],
+  examples: {
+    "trivet update add menu-31.tvt": "edits fleet.yaml, and publishes nothing",
+  },
+  run: exclusively(add),
+};
+
+export const updateCommand: CommandGroup = {
+  name: "update",
+  summary: "pack and sign software, and install it on a fleet or on this box",
+  subcommands: [
+    deployCommand,
+    patchCommand,
+    createCommand,
+    signCommand,
+    showCommand,
+    addCommand,
+    publishCommand,
+    installCommand,
+    installStatusCommand,
+  ],
+};
+
+async function verify(artifact: OpenArtifact, keyPath: string): Promise<void> {
+  const key = parseTrustedKey(readTextFile(keyPath), keyPath);
+  verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [key]);
+  await verifyFiles(artifact);
+}
+
+async function printManifest(args: ParsedArguments): Promise<void> {
+  const { manifest, signatures } = await open(args.operand);
+  const signedBy = signatures.map(({ keyId }) => keyId);
+  const lines = [
+    `${manifest.name} ${manifest.version}, for ${manifest.compatible.join(" or ") || "any board"}`,
+    `  kind ${manifest.kind}, number ${manifest.number}${manifest.after ? `, only over ${manifest.after} or later` : ""}${manifest.drain ? ", drains the box" : ""}`,
+    ...manifest.files.map(({ name, bytes, sha256 }) => `  ${name}  ${bytes} bytes  ${sha256}`),
+    `signed by ${signedBy.join(", ") || "no key (boxes reject unsigned artifacts)"}`,
+  ];
+  printResult(args, { ...manifest, signedBy }, lines);
+}
+
+function open(path: string): Promise<OpenArtifact> {
+  return openArtifact(createReadStream(path));
+}
