@@ -25,7 +25,8 @@ export function runBackupJob<Result>(
   query: Readonly<Record<string, string>> = {},
 ): Promise<Result> {
   const target = `${path}?${new URLSearchParams({ ...query, follow: "" })}`;
-  let [step, repeats] = ["starting", 0];
+  let step = "starting";
+  let repeats = 0;
   const follow = async (api: ApiAddress): Promise<Result> => {
     const silence = new AbortController();
     using timer = setTimeout(() => silence.abort(), SILENCE_MS);

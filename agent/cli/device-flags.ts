@@ -28,7 +28,8 @@ export const DEVICE_FLAGS: readonly FlagSpec[] = [
 export async function readDeviceFlags(
   args: ParsedArguments,
 ): Promise<{ readonly share?: number; readonly passwordHash?: string }> {
-  const [share, path] = [args.text("share"), args.text("password-file")];
+  const share = args.text("share");
+  const path = args.text("password-file");
   if (share !== undefined && !/^(?:[1-9]\d?|100)$/.test(share))
     throw new UsageError("--share must be a whole number from 1 to 100");
   if (path !== undefined && !args.has("topics"))

@@ -90,7 +90,8 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
         formatPrograms(box) || "-",
       ]),
     ),
-    ...[`Add-ons: ${report.addons.join(", ") || "none"}`, ...ties],
+    `Add-ons: ${report.addons.join(", ") || "none"}`,
+    ...ties,
     "",
   ];
 }

@@ -30,7 +30,8 @@ export async function showWhile<T>(describe: () => string, work: Promise<T>): Pr
 /** Formats a duration like a stopwatch: `4:05` or `1:04:05`. */
 export function formatClock(ms: number): string {
   const seconds = Math.ceil(ms / 1_000);
-  const [hours, rest] = [Math.floor(seconds / 3_600), new Date(1_000 * seconds).toISOString().slice(14, 19)];
+  const hours = Math.floor(seconds / 3_600);
+  const rest = new Date(1_000 * seconds).toISOString().slice(14, 19);
   return hours > 0 ? `${hours}:${rest}` : rest.replace(/^0/, "");
 }
 

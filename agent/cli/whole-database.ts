@@ -207,7 +207,8 @@ async function makeBackupHere(api: ApiAddress, wanted: WantedBackup, path: strin
   const parent = path !== "-" && (await isPrivateDirectory(beside)) ? beside : tmpdir();
   await using temporary = await createTemporaryDirectory(join(parent, ".trivet-"));
   const { directory } = temporary;
-  const [sqlPath, backupPath] = [join(directory, "app.db"), join(directory, "backup")];
+  const sqlPath = join(directory, "app.db");
+  const backupPath = join(directory, "backup");
   const raw = await download(api, wanted, "fmt=raw", sqlPath);
   // This download has the objects too, and only those that the client may read.
   const restPath = join(directory, "rest.db");

@@ -1,6 +1,8 @@
 import type { HistorySample } from "../core/api/observer.ts";
 
-const [WIDTH, HEIGHT, TOP] = [600, 110, 8];
+const WIDTH = 600;
+const HEIGHT = 110;
+const TOP = 8;
 const SPAN_MS = 600_000;
 
 /** Charts one metric from this node's history of the last ten minutes. */

@@ -69,7 +69,8 @@ async function succeed(
   broker: FleetBroker,
   args: ParsedArguments,
 ): Promise<void> {
-  const [{ fleet }, { path, findKept }] = [broker, SIGNING_KEYS[which]];
+  const { fleet } = broker;
+  const { path, findKept } = SIGNING_KEYS[which];
   const { key: fleetKey } = readSigners(args, fleet, { fleet: fleet.fleet, version: 1 });
   if (!existsSync(path))
     throw new UsageError(
@@ -165,7 +166,8 @@ async function readArtifact({ from, sha256 }: SoftwareEntry, fleet: Fleet, args:
     repository?.urlOf({ sha256 }) === from
       ? await repository.open({ sha256 })
       : existsSync(name) && createReadStream(name);
-  const [hash, head]: [ReturnType<typeof createHash>, Buffer[]] = [createHash("sha256"), []];
+  const hash = createHash("sha256");
+  const head: Buffer[] = [];
   let bytes = 0;
   for await (const chunk of file || []) {
     if (bytes < HEAD_BYTES) head.push(chunk);

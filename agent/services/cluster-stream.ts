@@ -118,7 +118,8 @@ export class ClusterStream implements Service {
   async #reconcile(): Promise<void> {
     const { stream, settings, status, logger } = this.#options;
     const state = await this.#refresh("applied");
-    const [{ capture: tables }, limits] = [settings, this.#limits];
+    const { capture: tables } = settings;
+    const limits = this.#limits;
     const hasTables =
       tables === null ||
       state.tables.map(([name]) => name).join() === [...new Set(tables.map(asciiLowerCase))].sort().join();

@@ -9,7 +9,8 @@ import { Budget } from "../platform/limits/budget.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 
 const RESTART = "agent/restart";
-const [DOCTOR_MS, TIMEOUT_MS] = [40_000, 5_000];
+const DOCTOR_MS = 40_000;
+const TIMEOUT_MS = 5_000;
 /** The agent stops after this delay, so that it first responds to the request. */
 const RESTART_DELAY_MS = 250;
 

@@ -7,7 +7,8 @@ import { Office } from "../harness/fleet/desk.ts";
 
 /** Measures what the backups of a 500 MB SQL database cost a site of one box. The fleet's server is on loopback, and there is no rate limit. */
 
-const [ROWS, BATCH] = [2_000_000, 20_000];
+const ROWS = 2_000_000;
+const BATCH = 20_000;
 const MB = 1e6;
 /** About 250 bytes, which compress to half. */
 const SALE = "abs(random() % 10000), hex(randomblob(108))";
@@ -54,9 +55,11 @@ try {
 
   const measure = async (what: string, work: () => Promise<unknown>): Promise<void> => {
     const stored = () => bytesIn(office.path("server/backups"));
-    const [before, startMs] = [await stored(), performance.now()];
+    const before = await stored();
+    const startMs = performance.now();
     const done = work().then(() => true);
-    let [peakMib, slowestMs] = [0, 0];
+    let peakMib = 0;
+    let slowestMs = 0;
     while (!(await Promise.race([done, delay(50, false)]))) {
       const saleMs = performance.now();
       await shop.box.execute(["INSERT INTO sale (at, cents) VALUES (unixepoch(), 250)"]);

@@ -3,7 +3,8 @@ import { type LoadFigures, measureLoad } from "./load.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
 /** What capturing adds to an INSERT, on three agents. Rounds with and without it take turns, and every figure is the median of its rounds. */
-const [ROUNDS, SECONDS] = [7, 2];
+const ROUNDS = 7;
+const SECONDS = 2;
 const COLUMNS = "till INTEGER, what TEXT, cents INTEGER, at TEXT";
 const VALUES = "(till, what, cents, at) VALUES (1, 'a cup of green tea', 250, '2026-12-26T12:00:00Z')";
 const TABLES = { sale: "", receipt: ", code UNIQUE" };

@@ -29,7 +29,8 @@ import { cpuMsOf, memoryOf } from "./process-memory.ts";
 const SITES = Number(process.env["TRIVET_FLEET_SITES"] ?? 10_000);
 /** After a first batch that announces its table, each site sends one batch of each size. */
 const SALES = [10, 50];
-const [UNCONFIRMED_MAX, WAIT_MS] = [900, 600_000];
+const UNCONFIRMED_MAX = 900;
+const WAIT_MS = 600_000;
 const pem = { type: "spki", format: "pem" } as const;
 
 const cwd = await mkdtemp(join(tmpdir(), "trivet-collector-"));
@@ -37,7 +38,8 @@ await chmod(cwd, 0o755);
 const [port = 0, ...pagePorts] = await freePorts(3);
 const mosquitto = await Mosquitto.start({ port, users: null });
 const postgres = await Postgres.start(join(cwd, "postgres"));
-const [operator, collector] = [generateKeyPairSync("ed25519"), generateKeyPairSync("ed25519")];
+const operator = generateKeyPairSync("ed25519");
+const collector = generateKeyPairSync("ed25519");
 const sites = Array.from({ length: SITES }, (_, nth) => ({
   fleet: "shop",
   site: `${nth}`.padStart(5, "0"),
@@ -89,20 +91,16 @@ function reportOf(site: string, nth: number): object {
   }));
   return {
     ...SAMPLE_REPORT,
-    ...{
-      site,
-      at: 1,
-      state: nth % 40 === 20 ? "applying" : "applied",
-      seen: { fleet: isOffline(nth) ? 41 : 42, site: null },
-    },
-    ...{
-      software: { till: nth % 10 === 0 ? "2.4.0" : "2.3.1" },
-      trusts: [],
-      nodes: 3,
-      agent: "0.1.0",
-      boxes,
-      ...trouble,
-    },
+    site,
+    at: 1,
+    state: nth % 40 === 20 ? "applying" : "applied",
+    seen: { fleet: isOffline(nth) ? 41 : 42, site: null },
+    software: { till: nth % 10 === 0 ? "2.4.0" : "2.3.1" },
+    trusts: [],
+    nodes: 3,
+    agent: "0.1.0",
+    boxes,
+    ...trouble,
   };
 }
 
@@ -160,7 +158,8 @@ async function secondsOf(act: () => Promise<unknown>): Promise<number> {
 
 /** Sends the packets, and resolves once all have a receipt. */
 function send(packets: readonly (readonly [topic: string, packet: Buffer])[]): Promise<unknown> {
-  let [sent, confirmed] = [0, 0];
+  let sent = 0;
+  let confirmed = 0;
   const sendNext = (): void => {
     const next = packets[sent++];
     if (next) client.publish(...next);
@@ -203,7 +202,8 @@ async function measure(parts: number): Promise<readonly CollectorProcess[]> {
   say(`${title}: from the start until the database has all reports`, `${startS.toFixed(1)} s`);
   await send(rounds[0] ?? []);
   for (const [nth, sales] of SALES.entries()) {
-    const [beforeMs, before] = [cpuMs(), await count("SELECT count(*) FROM sale")];
+    const beforeMs = cpuMs();
+    const before = await count("SELECT count(*) FROM sale");
     const seconds = await secondsOf(() => send(rounds[nth + 1] ?? []));
     const stored = (await count("SELECT count(*) FROM sale")) - before;
     const memory = children.map(({ pid }) => Math.round(memoryOf(pid).rss)).join(" and ");

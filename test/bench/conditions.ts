@@ -30,8 +30,10 @@ const FLAGS = parseArgs({ options: { limit: { type: "string" } } }).values;
 const IDLE_SECONDS = 20;
 /** The last write reaches SQLite's files a second later. */
 const IDLE_SETTLE_MS = 5_000;
-const [OCCASIONAL_WRITES, OCCASIONAL_MS] = [12, 5_000];
-const [BULK_REQUESTS, BULK_ROWS] = [25, 4_000];
+const OCCASIONAL_WRITES = 12;
+const OCCASIONAL_MS = 5_000;
+const BULK_REQUESTS = 25;
+const BULK_ROWS = 4_000;
 
 const hasEtcd = findProgram("etcd") !== null;
 if (!hasEtcd) console.log("Skipping etcd, which is not installed. The Debian package is etcd-server.");

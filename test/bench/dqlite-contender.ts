@@ -12,8 +12,16 @@ import { compile } from "./load.ts";
 import { CREATE_TABLE } from "./trivet-contender.ts";
 
 /** From dqlite's wire protocol. A message is a head of one word, and a body of numbers and texts that fill whole words. */
-const [VERSION, WORD, VOTER] = [1, 8, 0];
-const [FAILURE, LEADER, OPEN, EXEC_SQL, QUERY_SQL, ADD, ASSIGN] = [0, 0, 3, 8, 9, 12, 13];
+const VERSION = 1;
+const WORD = 8;
+const VOTER = 0;
+const FAILURE = 0;
+const LEADER = 0;
+const OPEN = 3;
+const EXEC_SQL = 8;
+const QUERY_SQL = 9;
+const ADD = 12;
+const ASSIGN = 13;
 type Message = readonly [type: number, ...fields: (number | string)[]];
 
 const INSERT = `INSERT INTO row (content) VALUES ('${"x".repeat(VALUE_BYTES)}')`;

@@ -64,7 +64,8 @@ function measure(a: Bus, to: string, body: Buffer, count: number): Promise<numbe
 const median = (figures: readonly number[]): number =>
   figures.toSorted((a, b) => a - b)[Math.floor(figures.length / 2)] ?? Number.NaN;
 
-const [sender, receiver] = [cipherOf("a"), cipherOf("b")];
+const sender = cipherOf("a");
+const receiver = cipherOf("b");
 sender.decryptPresence(nodeIdOf("b"), receiver.encryptPresence(presenceMessageOf("b")));
 receiver.decryptPresence(nodeIdOf("a"), sender.encryptPresence(presenceMessageOf("a")));
 

@@ -75,7 +75,8 @@ async function measureMemory(contender: Contender): Promise<number> {
 
 /** Restarts the members before the list, so that it cannot reuse memory that the puts have left behind. Returns the peak growth of RSS. */
 async function measureList(contender: Contender): Promise<number> {
-  const [writer, large] = [await contender.untilLed(), randomBytes(2 * KIB)];
+  const writer = await contender.untilLed();
+  const large = randomBytes(2 * KIB);
   await repeat(KEYS, 16, (nth) => put(writer, Buffer.from(`/large/${nth}`), large));
   await Promise.all(contender.members.map((member) => member.stop()));
   for (const member of contender.members) member.start();

@@ -21,7 +21,8 @@ const DEADLINE_MS = 30_000;
 const VALUE = Buffer.alloc(VALUE_BYTES, "x");
 
 /** The protobuf tags of `key` and `value` in etcd's PutRequest. */
-const [KEY_TAG, VALUE_TAG] = [0x0a, 0x12];
+const KEY_TAG = 0x0a;
+const VALUE_TAG = 0x12;
 
 interface MemberStatus {
   readonly header: { readonly member_id: string };
@@ -36,10 +37,24 @@ export function etcdArguments(
   { client, peer, initial }: Readonly<Record<"client" | "peer" | "initial", string>>,
 ): readonly string[] {
   return [
-    ...["--name", name, "--data-dir", join(directory, name)],
-    ...["--listen-client-urls", client, "--advertise-client-urls", client],
-    ...["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer],
-    ...["--initial-cluster", initial, "--logger", "zap", "--log-level", "error"],
+    "--name",
+    name,
+    "--data-dir",
+    join(directory, name),
+    "--listen-client-urls",
+    client,
+    "--advertise-client-urls",
+    client,
+    "--listen-peer-urls",
+    peer,
+    "--initial-advertise-peer-urls",
+    peer,
+    "--initial-cluster",
+    initial,
+    "--logger",
+    "zap",
+    "--log-level",
+    "error",
   ];
 }
 

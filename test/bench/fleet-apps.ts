@@ -90,8 +90,14 @@ function simulateSite(siteFile: string): Uplink {
   };
   const ignore = (): void => undefined;
   const uplink: Uplink = new Uplink({
-    ...{ enrolment, scope: testScope(clock), clock, random, logger: { log: ignore } },
-    ...{ onDocuments: ignore, onTooLarge: ignore, onReportRequested: ignore },
+    enrolment,
+    scope: testScope(clock),
+    clock,
+    random,
+    logger: { log: ignore },
+    onDocuments: ignore,
+    onTooLarge: ignore,
+    onReportRequested: ignore,
     onAppMessage: ({ kind, app, bytes }) => {
       if (kind === "document") {
         const document = parseAppDocument(bytes);

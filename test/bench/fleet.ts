@@ -37,7 +37,9 @@ const { certificate, key } = await selfSigned(directory);
 const [secure = 0, plain = 0] = await freePorts(2);
 const users = Object.fromEntries([...names, "operator"].map((user) => [user, PASSWORD]));
 const broker = await Mosquitto.start({
-  ...{ port: secure, config: "fleet", users },
+  port: secure,
+  config: "fleet",
+  users,
   files: { "tls.crt": certificate, "tls.key": key },
   more: `listener ${plain} 127.0.0.1\n`,
 });
@@ -50,8 +52,15 @@ function enter(site: string, url: string): void {
   const identity = keys.get(site)?.privateKey;
   if (identity === undefined) throw new Error("each site has a key");
   const enrolment: Enrolment = {
-    ...{ fleet: "shop", site, broker: url, password: PASSWORD, authorities: certificate },
-    ...{ certificate: null, proxy: null, operators: [operator.publicKey], identity },
+    fleet: "shop",
+    site,
+    broker: url,
+    password: PASSWORD,
+    authorities: certificate,
+    certificate: null,
+    proxy: null,
+    operators: [operator.publicKey],
+    identity,
     backups: { url: null, keys: [] },
   };
   const sendReport = (): void => {
@@ -109,18 +118,16 @@ function untilEverywhere(version: number): Promise<true> {
 }
 
 const fleet: Fleet = {
-  ...{
-    fleet: "shop",
-    hasServer: false,
-    grantKey: "",
-    firstArtifactKey: "",
-    grants: [],
-    broker: "",
-    authorities: certificate,
-    registry: null,
-    updates: null,
-    operators: [String(operator.publicKey.export(pem))],
-  },
+  fleet: "shop",
+  hasServer: false,
+  grantKey: "",
+  firstArtifactKey: "",
+  grants: [],
+  broker: "",
+  authorities: certificate,
+  registry: null,
+  updates: null,
+  operators: [String(operator.publicKey.export(pem))],
   sites: Object.fromEntries(
     names.map((site) => [site, { key: String(keys.get(site)?.publicKey.export(pem)) }]),
   ),

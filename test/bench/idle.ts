@@ -61,12 +61,22 @@ async function start(command: string, number: number, places: readonly HostClien
     const name = `n${nth + 1}`;
     const others = places.filter((other) => other !== place);
     const args = [
-      ...["--cluster", `idle-${number}`, "--key", key, "--bootstrap-expect", String(SIZE)],
+      "--cluster",
+      `idle-${number}`,
+      "--key",
+      key,
+      "--bootstrap-expect",
+      String(SIZE),
       ...others.flatMap(({ address }) => ["--peer", `mqtts://${address}:8883`]),
       ...flags,
     ];
     return new AgentProcess({
-      ...{ name, directory: join(directory, name), http: 4001, mqtt: 8883, place, args },
+      name,
+      directory: join(directory, name),
+      http: 4001,
+      mqtt: 8883,
+      place,
+      args,
       program: [resolve(bundle), "agent"],
     });
   });

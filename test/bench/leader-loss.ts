@@ -19,7 +19,8 @@ const { values: flags } = parseArgs({
     "ill-rounds": { type: "string", default: "3" },
   },
 });
-const [ROUNDS, ILL_ROUNDS] = [Number(flags.rounds), Number(flags["ill-rounds"])];
+const ROUNDS = Number(flags.rounds);
+const ILL_ROUNDS = Number(flags["ill-rounds"]);
 const LOSSES: Readonly<Record<string, (contender: Contender) => Promise<number>>> = {
   "kill -9": measureFailover,
   "frozen at 5 writes/s": (contender) => measureFreeze(contender, 5),

@@ -42,13 +42,17 @@ export async function measureLoad(
 ): Promise<LoadFigures> {
   const client = await compile("light-client", "-lm");
   const wireBefore = await wireBytesOf(contender);
-  const [before, askedBeforeMs] = [usageOf(contender), cpuMsOf(asked.pid)];
+  const before = usageOf(contender);
+  const askedBeforeMs = cpuMsOf(asked.pid);
   const { stdout } = await run(client, [port, clients, rate, seconds, countMax, ...request].map(String));
-  const [{ cpuMs, diskBytes }, askedMs] = [usageOf(contender, before), cpuMsOf(asked.pid) - askedBeforeMs];
+  const { cpuMs, diskBytes } = usageOf(contender, before);
+  const askedMs = cpuMsOf(asked.pid) - askedBeforeMs;
   const wireAfter = await wireBytesOf(contender);
   const { count, perSecond, p50Ms, p99Ms } = JSON.parse(stdout);
   return {
-    ...{ perSecond, p50Ms, p99Ms },
+    perSecond,
+    p50Ms,
+    p99Ms,
     cpuUsEach: (1_000 * cpuMs) / count,
     askedCpuUsEach: (1_000 * askedMs) / count,
     diskBytesEach: diskBytes / count,

@@ -15,7 +15,9 @@ import { memoryOf } from "./process-memory.ts";
  * 1,000 devices and one subscriber, on three agents and on one Mosquitto. All devices connect to one follower, as they would at the site
  * address, and the subscriber to another box. Mosquitto keeps its messages in memory only.
  */
-const [DEVICES, PAYLOAD_BYTES, SECONDS] = [1_000, 100, 8];
+const DEVICES = 1_000;
+const PAYLOAD_BYTES = 100;
+const SECONDS = 8;
 /** The rates at which latency is measured, in messages a second. */
 const STEADY_RATES = [500, 10];
 /** This many devices send packets of 1 MiB as fast as their rate limit allows. */
@@ -118,7 +120,8 @@ async function measureDevices(broker: Broker): Promise<Map<string, number | null
 
   for (const qos of [1, 0] as const) {
     // Each device sends its next message once the last is acknowledged, or with QoS 0 once it is delivered.
-    let [done, isOn] = [0, true];
+    let done = 0;
+    let isOn = true;
     const next = (nth: number): void => {
       const device = devices[nth];
       done += 1;
@@ -128,7 +131,9 @@ async function measureDevices(broker: Broker): Promise<Map<string, number | null
     onDelivered = qos === 0 ? next : () => undefined;
     devices.forEach((_, nth) => void next(nth));
     await delay(3_000);
-    const [doneBefore, deliveredBefore, diskBefore] = [done, latencies.length, diskBytesOf(broker)];
+    const doneBefore = done;
+    const deliveredBefore = latencies.length;
+    const diskBefore = diskBytesOf(broker);
     await delay(1_000 * SECONDS);
     isOn = false;
     if (qos === 1) figures.set("QoS 1, acknowledged a second", (done - doneBefore) / SECONDS);
@@ -140,11 +145,13 @@ async function measureDevices(broker: Broker): Promise<Map<string, number | null
     await untilQuiet();
 
     for (const rate of STEADY_RATES) {
-      const [startMs, steadyDisk] = [performance.now(), diskBytesOf(broker)];
+      const startMs = performance.now();
+      const steadyDisk = diskBytesOf(broker);
       for (let sent = 0; sent < rate * SECONDS; await delay(1))
         for (; sent < (rate * (performance.now() - startMs)) / 1_000; sent++)
           publish(devices[sent % DEVICES] ?? subscriber, sent % DEVICES, qos);
-      const [sorted, title] = [latencies.toSorted((a, b) => a - b), `QoS ${qos} at ${rate} a second`];
+      const sorted = latencies.toSorted((a, b) => a - b);
+      const title = `QoS ${qos} at ${rate} a second`;
       figures.set(`${title}, median ms to the subscriber`, median(sorted));
       figures.set(`${title}, 99th percentile ms`, sorted[Math.floor(0.99 * sorted.length)] ?? null);
       figures.set(
@@ -166,7 +173,8 @@ async function measureRetained(port: number, each: number, clean: boolean): Prom
   const client = await connectAsync(url, { clientId: `home-${each}-${clean}`, clean });
   await Promise.all(topics.map((topic) => client.publishAsync(topic, "on", { qos: 1, retain: true })));
   await delay(1_000);
-  const [startMs, missing] = [performance.now(), new Set(topics)];
+  const startMs = performance.now();
+  const missing = new Set(topics);
   await new Promise<void>((resolve) => {
     client.on("message", (topic) => missing.delete(topic) && missing.size === 0 && resolve());
     for (let from = 0; from < topics.length; from += each) client.subscribe(topics.slice(from, from + each));
@@ -179,7 +187,8 @@ async function measureRetained(port: number, each: number, clean: boolean): Prom
 /** Sells on the leader while devices send packets of 1 MiB, and describes how the cluster has held. */
 async function measureLarge([own, other]: Broker["ports"]): Promise<string> {
   const subscriber = await enter(other, 0, "sensor/#");
-  let [delivered, isOn] = [0, true];
+  let delivered = 0;
+  let isOn = true;
   subscriber.onPacket = ({ messageId = 0 }) => {
     delivered += 1;
     subscriber.socket.write(generate({ cmd: "puback", messageId }));
@@ -192,7 +201,8 @@ async function measureLarge([own, other]: Broker["ports"]): Promise<string> {
     device.onPacket({ cmd: "pingresp" });
     device.socket.on("error", () => undefined).unref();
   }
-  const [sales, endMs]: [number[], number] = [[], performance.now() + 2_000 * SECONDS];
+  const sales: number[] = [];
+  const endMs = performance.now() + 2_000 * SECONDS;
   for (
     let startMs = performance.now();
     startMs < endMs;

@@ -20,7 +20,8 @@ for (const size of [3, 10, 100, 1_000]) {
 function describe(what: string, size: number, score: number): string {
   const input = clusterOf(size, score);
   const times = Array.from({ length: ROUNDS }, () => planMs(input)).sort((one, other) => one - other);
-  const [least = 0, median = 0] = [times[0], times[Math.floor(ROUNDS / 2)]];
+  const least = times[0] ?? 0;
+  const median = times[Math.floor(ROUNDS / 2)] ?? 0;
   return `${what} ${median.toFixed(3)} ms (least ${least.toFixed(3)})`.padEnd(50);
 }
 

@@ -60,7 +60,8 @@ async function measure(scene: Scene): Promise<void> {
     await leader.trivet("node", "transfer");
     await scene.place(victim, ["web", "ticker", "till"]);
     await leader.untilHealthy(3);
-    const [sales, web] = [new Load(sell), askWeb(witness)];
+    const sales = new Load(sell);
+    const web = askWeb(witness);
     await delay(CALM_MS.min + Math.random() * CALM_MS.spread);
     const role = (await victim.status()).raft.role;
     const cutMs = await victim.cutPower();
@@ -78,10 +79,8 @@ async function measure(scene: Scene): Promise<void> {
     await witness.untilHealthy(3);
   }
   const columns = COLUMNS.map((_, nth) => rows.map((row) => row[nth] ?? Infinity));
-  const [medians, worst] = [
-    columns.map((column) => median(column) ?? Infinity),
-    columns.map((column) => Math.max(...column)),
-  ];
+  const medians = columns.map((column) => median(column) ?? Infinity);
+  const worst = columns.map((column) => Math.max(...column));
   print("median", medians);
   print("worst", worst);
   const [deployment = 0, statefulSet = 0, , noSales = 0] = worst;

@@ -21,7 +21,8 @@ const { values } = parseArgs({ options: { rounds: { type: "string", default: "3"
 const API_SOCKET = "/run/trivet/api.sock";
 const SALE = ["CREATE TABLE IF NOT EXISTS sale (cents)", "INSERT INTO sale VALUES (250)"];
 const TILL = workloadOf("Deployment", "till", podSpecOf("exec sleep 86400"), { replicas: 3 });
-const [AGENT_POLL_MS, KUBERNETES_POLL_MS] = [50, 200];
+const AGENT_POLL_MS = 50;
+const KUBERNETES_POLL_MS = 200;
 const CALM_MS = 5_000;
 
 /** The seconds from power-on to each step, and how many of them the cores were idle. */
@@ -47,7 +48,8 @@ printSteps("Seconds from power-on after a power cut until", restarts);
 
 async function powerOn(shop: Shop): Promise<Steps> {
   const steps = new Map<string, { seconds: number; idleSeconds: number }>();
-  const [startMs, startIdleMs] = [Date.now(), idleMs()];
+  const startMs = Date.now();
+  const startIdleMs = idleMs();
   const reach = async <T>(step: string, pollMs: number, poll: () => Promise<T | false>): Promise<T> => {
     const found = await eventually(step, poll, WAIT_MS, pollMs);
     steps.set(step, {
@@ -95,10 +97,8 @@ function printSteps(title: string, rounds: readonly Steps[]): void {
   print(title, ["median", "best", "worst", "idle"]);
   for (const step of rounds[0]?.keys() ?? []) {
     const reached = rounds.flatMap((steps) => steps.get(step) ?? []);
-    const [all, idle] = [
-      reached.map(({ seconds }) => seconds),
-      reached.map(({ idleSeconds }) => idleSeconds),
-    ];
+    const all = reached.map(({ seconds }) => seconds);
+    const idle = reached.map(({ idleSeconds }) => idleSeconds);
     const figures = [median(all), Math.min(...all), Math.max(...all), median(idle)];
     print(
       `  ${step}`,

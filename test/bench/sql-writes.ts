@@ -22,7 +22,8 @@ const { values: flags } = parseArgs({
 });
 const SECONDS = 2;
 const TABLES = 1_200;
-const [SALES, SALES_AT_ONCE] = [500_000, 50_000];
+const SALES = 500_000;
+const SALES_AT_ONCE = 50_000;
 const QUERIES = 11;
 const SETTLE_MS = 10_000;
 

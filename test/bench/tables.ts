@@ -13,8 +13,10 @@ import { type VirtualHost, VirtualNetwork } from "../system/network/virtual-netw
  * headers. The time runs from the start of the command until a query at the site returns the new prices.
  */
 const ROWS = Number(process.env["TRIVET_ROWS"] ?? 50_000);
-const [CHANGED, ROUNDS] = [100, 5];
-const [SALE_MS, QUIET_MS] = [20, 3_000];
+const CHANGED = 100;
+const ROUNDS = 5;
+const SALE_MS = 20;
+const QUIET_MS = 3_000;
 
 const cleanups: (() => unknown)[] = [];
 const teardown = (each: () => unknown) => void cleanups.unshift(each);
@@ -50,12 +52,11 @@ try {
   const measure = async (what: string): Promise<void> => {
     await office.write({ "products.csv": priceList(ROWS, (nth) => prices[nth] ?? 0) });
     await delay(QUIET_MS);
-    const [bytes, startMs, total] = [
-      await countBytes(),
-      performance.now(),
-      prices.reduce((sum, each) => sum + each),
-    ];
-    let [isDone, slowestMs] = [false, 0];
+    const bytes = await countBytes();
+    const startMs = performance.now();
+    const total = prices.reduce((sum, each) => sum + each);
+    let isDone = false;
+    let slowestMs = 0;
     const sell = async (): Promise<void> => {
       for (; !isDone; await delay(SALE_MS)) {
         const beganMs = performance.now();
@@ -64,7 +65,8 @@ try {
         slowestMs = Math.max(slowestMs, performance.now() - beganMs);
       }
     };
-    const [selling, publishing] = [sell(), office.run("table publish product products.csv")];
+    const selling = sell();
+    const publishing = office.run("table publish product products.csv");
     while ((await box.query("SELECT sum(cents) FROM product")).results?.[0]?.values?.[0]?.[0] !== total)
       await delay(100);
     const seconds = (performance.now() - startMs) / 1_000;

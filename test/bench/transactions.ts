@@ -13,11 +13,14 @@ const TABLES = ["CREATE TABLE stock (id INTEGER PRIMARY KEY, n)", "INSERT INTO s
 const INSERT = "INSERT INTO row (content) VALUES ('tea')";
 const READ = "SELECT n FROM stock WHERE id = 1";
 const SALE = [READ, INSERT, INSERT, INSERT, "UPDATE stock SET n = n - 1 WHERE id = 1"];
-const [SECONDS, WARM_UP_SECONDS, ROUNDS] = [3, 10, 5];
+const SECONDS = 3;
+const WARM_UP_SECONDS = 10;
+const ROUNDS = 5;
 
 export async function compareTransactions(): Promise<void> {
   const sockets: Socket[] = [];
-  const [trivet, dqlite] = [await TrivetContender.start(), await DqliteContender.start()];
+  const trivet = await TrivetContender.start();
+  const dqlite = await DqliteContender.start();
   try {
     const leader = (await trivet.untilLed()).agent.url;
     const openTrivet = (url: string): Execute => openHrana(url, sockets);
@@ -63,7 +66,8 @@ async function measureRate(clients: readonly Execute[], seconds: number): Promis
 }
 
 async function compareLengths(title: string, writer: Execute, reader: Execute | null): Promise<void> {
-  let [isReading, slowestMs] = [reader !== null, 0];
+  let isReading = reader !== null;
+  let slowestMs = 0;
   const read = async (): Promise<void> => {
     while (isReading)
       slowestMs = Math.max(slowestMs, await timeOf(() => reader?.("SELECT max(id) FROM row")));

@@ -38,7 +38,8 @@ try {
     return async (path: string) =>
       (await (await fetch(`${url.origin}${path}`, { headers })).arrayBuffer()).byteLength;
   };
-  const [direct, relayed] = [await connect(holder), await connect(other)];
+  const direct = await connect(holder);
+  const relayed = await connect(other);
   const sell = () => medianMs(100, () => box.execute(["INSERT INTO sale VALUES (250)"]));
   const download = async (get: typeof direct): Promise<string> => {
     const startMs = performance.now();

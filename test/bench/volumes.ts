@@ -11,7 +11,8 @@ import type { Box } from "../system/kubernetes/shop.ts";
  */
 const SCALE = Number(process.env["TRIVET_SCALE"] ?? 33);
 const ROWS = 100_000 * SCALE;
-const [LOAD_S, SALES_PER_S] = [60, 20];
+const LOAD_S = 60;
+const SALES_PER_S = 20;
 
 let peakKib = 0;
 const sampler = setInterval(() => {
@@ -45,7 +46,8 @@ try {
   const measure = async (what: string): Promise<void> => {
     await sql("CHECKPOINT");
     peakKib = 0;
-    const [before, startMs] = [await countBytes(), performance.now()];
+    const before = await countBytes();
+    const startMs = performance.now();
     await office.run("--site 0421 backup create");
     const log = readFileSync(join(two.directory, "log/trivet.log"), "utf8");
     const cells = [
@@ -80,9 +82,11 @@ try {
   await two.cutPower();
   await rm(join(two.directory, "lib"), { recursive: true });
   await office.until("--site 0421 node remove shop-2 --yes", /Removed/);
-  const [before, startMs] = [await countBytes(), performance.now()];
+  const before = await countBytes();
+  const startMs = performance.now();
   await untilReady(one, "books", (box) => box !== "shop-2");
-  const [seconds, mb] = [(performance.now() - startMs) / 1_000, ((await countBytes()) - before) / 1e6];
+  const seconds = (performance.now() - startMs) / 1_000;
+  const mb = ((await countBytes()) - before) / 1e6;
   console.log(
     `PostgreSQL was ready ${Math.round(seconds)} s after its box was removed, and the site fetched ${Math.round(mb)} MB.`,
   );

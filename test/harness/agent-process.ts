@@ -85,8 +85,14 @@ export class AgentProcess {
     this.#node = HAS_COVERAGE ? [...node, EXIT_ON_SIGNAL] : node;
     this.#program = program;
     this.#args = [
-      ...["--name", name, "--data", directory],
-      ...["--http", `127.0.0.1:${http}`, "--mqtt", mqtt === null ? "off" : `${place.address}:${mqtt}`],
+      "--name",
+      name,
+      "--data",
+      directory,
+      "--http",
+      `127.0.0.1:${http}`,
+      "--mqtt",
+      mqtt === null ? "off" : `${place.address}:${mqtt}`,
       ...(key === null ? [] : ["--key", key]),
       ...args,
     ];

@@ -54,10 +54,8 @@ export function writeArchives(
   for (const name of SERVER) symlinkSync(pathOf(name), join(bin, name));
   symlinkSync(pathOf("coredns"), join(unpacked, "coredns"));
   writeFileSync(join(bin, "kube-apiserver.docker_tag"), `${version}\n`);
-  const [server, dns] = [
-    `kubernetes-server-linux-${arch}.tar.gz`,
-    `coredns_${COREDNS.version}_linux_${arch}.tgz`,
-  ];
+  const server = `kubernetes-server-linux-${arch}.tar.gz`;
+  const dns = `coredns_${COREDNS.version}_linux_${arch}.tgz`;
   // Kubernetes publishes only the digits, and CoreDNS also the file's name.
   writeFileSync(
     join(directory, `${server}.sha512`),

@@ -38,10 +38,16 @@ export class ControlPlane {
     const [port = 0] = await freePorts(1);
     this.#start("kube-apiserver", [
       ...etcdFlags,
-      ...[`--secure-port=${port}`, "--bind-address=127.0.0.1", "--advertise-address=192.0.2.1"],
-      ...[`--cert-dir=${port}`, "--token-auth-file=tokens.csv", authorization],
-      ...["--service-cluster-ip-range=10.43.0.0/16", "--disable-admission-plugins=ServiceAccount"],
-      ...["--service-account-key-file=sa.key", "--service-account-signing-key-file=sa.key"],
+      `--secure-port=${port}`,
+      "--bind-address=127.0.0.1",
+      "--advertise-address=192.0.2.1",
+      `--cert-dir=${port}`,
+      "--token-auth-file=tokens.csv",
+      authorization,
+      "--service-cluster-ip-range=10.43.0.0/16",
+      "--disable-admission-plugins=ServiceAccount",
+      "--service-account-key-file=sa.key",
+      "--service-account-signing-key-file=sa.key",
       "--service-account-issuer=https://kubernetes.default.svc",
     ]);
     const server = new ApiServer(port);
@@ -55,7 +61,9 @@ export class ControlPlane {
   /** The client exits if it cannot renew its lease through this server. */
   startClient(name: "kube-controller-manager" | "kube-scheduler", { url }: ApiServer): void {
     const kubeconfig = {
-      ...{ apiVersion: "v1", kind: "Config", "current-context": "x" },
+      apiVersion: "v1",
+      kind: "Config",
+      "current-context": "x",
       clusters: [{ name: "c", cluster: { server: url, "insecure-skip-tls-verify": true } }],
       users: [{ name: "u", user: { token: TOKEN } }],
       contexts: [{ name: "x", context: { cluster: "c", user: "u" } }],

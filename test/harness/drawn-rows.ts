@@ -4,7 +4,17 @@ import type { Rng } from "./rng.ts";
 
 const PIECES = [
   ...'",;|\t\r\n =-+@\\\u00a0\ufeff\ufffdü茶😀',
-  ...["''", '""', "\r\n", "NULL", "007", "1.299", "2,50", "4.00638E+12", "01/04/2027", "sep=;", "Inf"],
+  "''",
+  '""',
+  "\r\n",
+  "NULL",
+  "007",
+  "1.299",
+  "2,50",
+  "4.00638E+12",
+  "01/04/2027",
+  "sep=;",
+  "Inf",
 ];
 
 function drawText({ below, pick }: Rng): string {

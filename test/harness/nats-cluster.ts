@@ -37,7 +37,8 @@ export class NatsCluster {
 
   /** Resolves once each server accepts MQTT clients. */
   static async start(t: Pick<Test, "teardown">, options: NatsOptions): Promise<NatsCluster> {
-    const [ports, routes] = [await freePorts(3), await freePorts(3)];
+    const ports = await freePorts(3);
+    const routes = await freePorts(3);
     const cluster = new NatsCluster(ports);
     const root = await mkdtemp(join(tmpdir(), "trivet-nats-"));
     t.teardown(async () => {
@@ -47,8 +48,11 @@ export class NatsCluster {
     const { certificate, key } = options.tls;
     const files = {
       "nats.conf": fillIn(await readFile(projectPath("configs/fleet-nats.conf"), "utf8"), options),
-      ...{ "tls.crt": certificate, "cluster.crt": certificate, "cluster-ca.crt": certificate },
-      ...{ "tls.key": key, "cluster.key": key },
+      "tls.crt": certificate,
+      "cluster.crt": certificate,
+      "cluster-ca.crt": certificate,
+      "tls.key": key,
+      "cluster.key": key,
     };
     for (const [nth, port] of ports.entries()) {
       const cwd = join(root, `${nth}`);

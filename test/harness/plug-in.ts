@@ -30,7 +30,8 @@ export async function plugIn(
   const seeds = urls.flatMap((url) => ["--peer", url]);
   const agents = Array.from({ length: count }, (_, nth) => {
     const name = `n${nth + 1}`;
-    const [http = 0, mqtt = 0] = [ports[nth], ports[count + nth]];
+    const http = ports[nth] ?? 0;
+    const mqtt = ports[count + nth] ?? 0;
     return new AgentProcess({
       name,
       directory: join(directory, name),

@@ -2,7 +2,8 @@ import { existsSync } from "node:fs";
 import { delimiter, resolve } from "node:path";
 
 /** Where `test/install-programs` puts the programs from conda-forge, and the previous minor version of Kubernetes. */
-export const [CONDA_BIN, OLDER_CONDA_BIN] = ["/opt/trivet-test/current/bin", "/opt/trivet-test/older/bin"];
+export const CONDA_BIN = "/opt/trivet-test/current/bin";
+export const OLDER_CONDA_BIN = "/opt/trivet-test/older/bin";
 /** Where it puts a Node that is too old for Trivet. */
 export const OLD_NODE = "/opt/trivet-test/node20/bin/node";
 /** Where it puts the bundle and the Debian package of the last release. */

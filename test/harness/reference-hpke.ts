@@ -21,7 +21,8 @@ export const referenceHpke = {
     aad?: Uint8Array,
   ): Promise<Buffer> {
     const recipientKey = await suite.kem.deserializePrivateKey(privateKey);
-    const [enc, ct] = [sealed.subarray(0, suite.kem.encSize), sealed.subarray(suite.kem.encSize)];
+    const enc = sealed.subarray(0, suite.kem.encSize);
+    const ct = sealed.subarray(suite.kem.encSize);
     return Buffer.from(await suite.open({ recipientKey, enc, info }, ct, aad));
   },
 };

@@ -3,7 +3,9 @@ import type { StatusInput } from "../../agent/core/membership/build-status.ts";
 import { memberIdOf } from "../../agent/core/replica/member-id.ts";
 
 /** The node ids of three voters. Their member ids have the same letters in lower case. */
-export const [A, B, C] = ["a".repeat(32), "b".repeat(32), "c".repeat(32)] as const;
+export const A = "a".repeat(32);
+export const B = "b".repeat(32);
+export const C = "c".repeat(32);
 export const voters = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001"));
 export const [a = "", b = "", c = ""] = voters;
 
@@ -32,30 +34,26 @@ export function input(peers: readonly [string, Peer][]): StatusInput {
     serviceProblems: [],
     keys: { inUse: 1, isProvisional: false, isChanging: false, lacking: [] },
     replica: {
-      ...{
-        memberId: a,
-        role: "leader",
-        term: 1,
-        leader: a,
-        firstIndex: 1,
-        lastIndex: 9,
-        logBytes: 900,
-        commitIndex: 9,
-        appliedIndex: 9,
-        stalledMs: 0,
-        hungMs: 0,
-        lagMs: 0,
-      },
-      ...{
-        voters,
-        outgoing: [],
-        learners: [],
-        snapshot: null,
-        replicaFault: null,
-        snapshotLackBytes: 0,
-        replicaDamage: null,
-        entryWait: null,
-      },
+      memberId: a,
+      role: "leader",
+      term: 1,
+      leader: a,
+      firstIndex: 1,
+      lastIndex: 9,
+      logBytes: 900,
+      commitIndex: 9,
+      appliedIndex: 9,
+      stalledMs: 0,
+      hungMs: 0,
+      lagMs: 0,
+      voters,
+      outgoing: [],
+      learners: [],
+      snapshot: null,
+      replicaFault: null,
+      snapshotLackBytes: 0,
+      replicaDamage: null,
+      entryWait: null,
       timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },
       peers: [
         {

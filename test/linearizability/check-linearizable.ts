@@ -90,7 +90,8 @@ function shortestViolation<State, Input, Output>(
   const beginning = (answers: number) => beginningOf(history, answered.slice(0, answers));
   let explained: Violation<State, Input, Output>["explained"] = { order: [], state: model.initial };
   // The first `good` responses can be explained, and the first `bad` cannot.
-  let [good, bad] = [0, answered.length];
+  let good = 0;
+  let bad = answered.length;
   while (bad - good > 1) {
     const middle = Math.floor((good + bad) / 2);
     const result = new Search(model, beginning(middle), statesMax).run();

@@ -21,7 +21,8 @@ export function partitionByKeys<Input, Output>(
     if (first === undefined) throw new RangeError("An operation touches no key");
     parents.set(first, parents.get(first) ?? null);
     for (const key of others) {
-      const [from, to] = [rootOf(key), rootOf(first)];
+      const from = rootOf(key);
+      const to = rootOf(first);
       parents.set(from, from === to ? null : to);
     }
   }

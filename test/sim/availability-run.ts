@@ -53,7 +53,10 @@ class AvailabilityRun {
   constructor(random: SimRandom, log: ((line: string) => void) | null) {
     this.#random = random;
     this.#site = createCalmSite({
-      ...{ random, log, counts: [2, 3, 3, 3, 3, 3, 3, 4], syncMsMax: 50 },
+      random,
+      log,
+      counts: [2, 3, 3, 3, 3, 3, 3, 4],
+      syncMsMax: 50,
       openingMs: () => (this.#clusterId === null ? 0 : random.magnitude(100, 40_000)),
       onDiscard: (box) =>
         check(

@@ -44,7 +44,9 @@ class DamageRun {
 
   run(): Promise<unknown> {
     return this.#story.tell(async () => {
-      const [story, random, { boxes }] = [this.#story, this.#random, this.#site];
+      const story = this.#story;
+      const random = this.#random;
+      const { boxes } = this.#site;
       const sound = random.pick(boxes.filter((box) => box !== story.leader));
       const damaged = random.pick(boxes.filter((box) => box !== sound));
       const [dead = damaged] = boxes.filter((box) => box !== sound && box !== damaged);
@@ -84,7 +86,8 @@ class DamageRun {
 
   #trySale(box: SiteBox): Promise<boolean> {
     return succeeds(async () => {
-      const [number, body] = [++this.#sent, Buffer.alloc(SALE_BYTES)];
+      const number = ++this.#sent;
+      const body = Buffer.alloc(SALE_BYTES);
       body.writeUInt32BE(number);
       await box.process?.write(TIMEOUT_MS, body);
       this.#acknowledged = number;

@@ -24,19 +24,34 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
     world,
     { random: random.fork(), copyRandom: random.fork() },
     {
-      ...{ lossRate: maybe(0.4, 0.01, 0.4), duplicateRate: 0, lateRate: 0, slowCopyRate: 0 },
-      ...{ delayMs: random.magnitude(0.5, 50), tailRate: maybe(0.3, 0.01, 0.2), tailMs: 3_000 },
-      ...{ partitionEveryMs: 0, flapEveryMs: 0, falseHintEveryMs: 0, hintRate: 0 },
+      lossRate: maybe(0.4, 0.01, 0.4),
+      duplicateRate: 0,
+      lateRate: 0,
+      slowCopyRate: 0,
+      delayMs: random.magnitude(0.5, 50),
+      tailRate: maybe(0.3, 0.01, 0.2),
+      tailMs: 3_000,
+      partitionEveryMs: 0,
+      flapEveryMs: 0,
+      falseHintEveryMs: 0,
+      hintRate: 0,
     },
   );
   const count = random.pick([2, 3, 3, 3, 4, 5]);
   const faultPhaseMs = random.magnitude(FAULT_PHASE_MS_MIN, FAULT_PHASE_MS_MAX);
   const boxes: SiteBox[] = [];
   const site: Site = {
-    ...{ world, network, boxes, random: random.fork() },
+    world,
+    network,
+    boxes,
+    random: random.fork(),
     disk: {
-      ...{ syncMs: random.magnitude(0.5, 300), slowRate: maybe(0.3, 0.01, 0.2), slowMs: 5_000 },
-      ...{ failedSyncRate: 0, failedWriteRate: 0, diesInCallRate: maybe(0.8, 0.005, 0.3) },
+      syncMs: random.magnitude(0.5, 300),
+      slowRate: maybe(0.3, 0.01, 0.2),
+      slowMs: 5_000,
+      failedSyncRate: 0,
+      failedWriteRate: 0,
+      diesInCallRate: maybe(0.8, 0.005, 0.3),
     },
     nodeIds: Array.from({ length: count }, () => Buffer.from(random.bytes(16)).toString("hex")),
     isFaultPhase: () => world.nowMs < faultPhaseMs,

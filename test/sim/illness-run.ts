@@ -143,7 +143,8 @@ class IllnessRun {
 
   /** Returns a function that slows a box down as far as the longest election timeout still allows for. */
   #drawSlowness(): (box: SiteBox) => void {
-    const [isDisk, ms] = [this.#random.isTrue(0.5), this.#random.magnitude(100, 2_000)];
+    const isDisk = this.#random.isTrue(0.5);
+    const ms = this.#random.magnitude(100, 2_000);
     return (box) => {
       this.#site.log(box.number, `has a slow ${isDisk ? "disk" : "link"}: ${Math.round(ms)} ms`);
       if (isDisk) box.extraSyncMs = ms;
@@ -165,7 +166,8 @@ class IllnessRun {
       world.at(everyMs, NOBODY, () => repeat(everyMs, act));
     };
     const ms = Math.round(random.magnitude(400, 30_000));
-    const [badMs, goodShare] = [Math.round(random.magnitude(400, 3_000)), random.between(0.1, 0.6)];
+    const badMs = Math.round(random.magnitude(400, 3_000));
+    const goodShare = random.between(0.1, 0.6);
     const illnesses = {
       [`loses packets on ${links.join(" ")}`]: () => lose(random.between(links.length > 2 ? 0.3 : 0.5, 1)),
       [`delays packets by ${ms} ms on ${links.join(" ")}`]: () => {

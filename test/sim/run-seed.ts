@@ -238,7 +238,11 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     log: (text) => write("world ", text),
   }).start();
   new LeadershipSwing({
-    ...{ world, mix, network, nodes, isFaultPhase },
+    world,
+    mix,
+    network,
+    nodes,
+    isFaultPhase,
     random: streamOf("leadership swing"),
     clientOptions,
     log: (text) => write("world ", text),

@@ -16,8 +16,13 @@ import { SimRandom } from "./model/sim-random.ts";
 import type { Site, SiteBox } from "./model/site-box.ts";
 import { SiteStory } from "./model/site-story.ts";
 
-const [CLIENTS, KEYS, FAULTS] = [5, 2, 5];
-const [THINK_MS, STALL_MS, TIMEOUT_MS, RECOVERED_MS_MAX] = [300, 6_000, 8_000, 60_000];
+const CLIENTS = 5;
+const KEYS = 2;
+const FAULTS = 5;
+const THINK_MS = 300;
+const STALL_MS = 6_000;
+const TIMEOUT_MS = 8_000;
+const RECOVERED_MS_MAX = 60_000;
 const RATES = { plain: 0.25, rollback: 0.1, stall: 0.005, death: 0.005, roam: 0.2 };
 
 type Outcome = ListTransaction["outcome"];
@@ -84,10 +89,12 @@ class TransactionRun {
   }
 
   async #strike(): Promise<void> {
-    const [random, { network, boxes }] = [this.#random, this.#site];
+    const random = this.#random;
+    const { network, boxes } = this.#site;
     for (let left = FAULTS; left > 0; left--) {
       await this.#pause(2_000);
-      const [box, ms] = [this.#story.leader ?? random.pick(boxes), random.between(300, 4_000)];
+      const box = this.#story.leader ?? random.pick(boxes);
+      const ms = random.between(300, 4_000);
       const fault = random.pick(["crash", "hang", "cut", "cut", "deaf", "loss"] as const);
       if (fault === "crash") box.crash(ms, { isPowerCut: random.isTrue(0.5) });
       if (fault === "hang") box.hang(ms);
@@ -106,10 +113,8 @@ class TransactionRun {
   /** Records a transaction. If `body` rejects, it has not asked for a commit. */
   async #transact(body: (session: Session) => Promise<Outcome>): Promise<Outcome> {
     const { world, boxes } = this.#site;
-    const [session, called] = [
-      { state: NEW_CONNECTION, box: this.#random.pick(boxes), steps: [] },
-      world.nowMs,
-    ];
+    const session = { state: NEW_CONNECTION, box: this.#random.pick(boxes), steps: [] };
+    const called = world.nowMs;
     const outcome = await body(session).catch(async (error: unknown) => {
       endOfTransaction(error);
       // Its BEGIN may never have reached a box.
@@ -173,14 +178,14 @@ class TransactionRun {
     const [result] = await process.withSql(async (sql, clock) => {
       const connection = new SqlConnection(
         {
-          ...{
-            sql,
-            parseQueue: new ParseQueue(clock),
-            client: "",
-            isReader: false,
-            admitWrite: () => undefined,
-          },
-          ...{ queryTimeoutMs: timeoutMs, writeTimeoutMs: TIMEOUT_MS, longTimeoutMs: timeoutMs },
+          sql,
+          parseQueue: new ParseQueue(clock),
+          client: "",
+          isReader: false,
+          admitWrite: () => undefined,
+          queryTimeoutMs: timeoutMs,
+          writeTimeoutMs: TIMEOUT_MS,
+          longTimeoutMs: timeoutMs,
           createKey: () => `${++this.#count}`,
         },
         session.state,

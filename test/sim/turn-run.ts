@@ -140,7 +140,8 @@ class TurnBox {
   #runStep(): void {
     const site = this.#site;
     if (!this.isInstalling || this.transaction === null) return;
-    const [boot, started] = [this.#boots, begin(this.transaction)];
+    const boot = this.#boots;
+    const started = begin(this.transaction);
     const { step, sha256 } = started;
     this.transaction = started;
     if (step === "install" && site.broken.has(sha256)) {

@@ -7,7 +7,8 @@ import { agentSettings, readAuthorities, SETTING_FLAGS } from "../agent-settings
 import { type Command, EXIT_CODE } from "../command.ts";
 
 /** The limits on the log that is kept in memory if there is no journal. */
-const [LOG_LINES_MAX, LOG_LINE_LENGTH_MAX] = [500, 1_000];
+const LOG_LINES_MAX = 500;
+const LOG_LINE_LENGTH_MAX = 1_000;
 
 /** `trivet agent` runs one node in the foreground until a signal stops it. */
 export const agentCommand: Command = {

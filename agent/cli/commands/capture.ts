@@ -8,7 +8,8 @@ import { showStatus } from "../transfer.ts";
 
 const TIMEOUT_MS = 30_000;
 /** How long `--all` waits for head office to catch up, and how often it checks. */
-const [READER_WAIT_MS, POLL_MS] = [600_000, 1_000];
+const READER_WAIT_MS = 600_000;
+const POLL_MS = 1_000;
 
 export const captureCommand: Command = {
   name: "capture",
@@ -24,7 +25,9 @@ export const captureCommand: Command = {
     "trivet capture sale": "then follow the sales with: curl 'http://127.0.0.1:4001/stream?topic=$rows/sale'",
   },
   async run(args) {
-    const [table, off, apis] = [args.operand, args.has("off"), resolveApis(args)];
+    const table = args.operand;
+    const off = args.has("off");
+    const apis = resolveApis(args);
     if (off && args.has("all")) throw new UsageError("--all and --off cannot be used together");
     // Both requests below are safe to retry. At worst, the snapshot begins again.
     const post = async (path: string, body: object) =>

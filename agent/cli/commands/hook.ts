@@ -11,7 +11,8 @@ const record: Command = {
   summary: "list the parts of this box that work; a hook runs this before an update",
   flags: [{ name: "save", placeholder: "FILE", doc: "also write a file for trivet hook verify" }, API_FLAG],
   async run(args) {
-    const [baseline, path] = [await takeBaseline(resolveApis(args)), args.text("save")];
+    const baseline = await takeBaseline(resolveApis(args));
+    const path = args.text("save");
     if (path !== undefined) await replaceFileAt(path, JSON.stringify(baseline));
     printLines(listWorking(baseline));
   },

@@ -88,7 +88,8 @@ const create: Command = {
       "creates a file for etcdctl --cert ana.pem --key ana.pem, with full access to all etcd keys",
   },
   async run(args) {
-    const [client, path] = [args.text("client"), args.text("signing")];
+    const client = args.text("client");
+    const path = args.text("signing");
     if (client !== undefined) return createClientKey(args, client);
     refuseFlags(
       args,

@@ -48,7 +48,8 @@ export const kubectlCommand: Command = {
         runProgram(path, operands, { KUBECONFIG: file, KUBECACHEDIR: dirname(file) }),
       );
     }
-    const [path, own] = [requireTool("kubectl"), process.env["KUBECONFIG"]];
+    const path = requireTool("kubectl");
+    const own = process.env["KUBECONFIG"];
     if (!own && !operands.some((word) => word.startsWith("--kubeconfig"))) await readSpec();
     return runProgram(path, operands, { KUBECONFIG: own || ADMIN_KUBECONFIG });
   },

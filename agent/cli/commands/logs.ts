@@ -167,7 +167,8 @@ function toQuery(args: ParsedArguments): URLSearchParams {
       );
     query.set(name, time);
   }
-  const [grep, tail] = [args.text("grep"), args.text("tail")];
+  const grep = args.text("grep");
+  const tail = args.text("tail");
   if (grep !== undefined) query.set("grep", grep);
   if (tail !== undefined) {
     if (!/^[1-9]\d*$/.test(tail) || Number(tail) > TAIL_MAX)

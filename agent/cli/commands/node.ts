@@ -101,7 +101,8 @@ const restart: Command = {
   flags: [TIMEOUT, JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: { "trivet --site 0421 node restart till-2": "a leader hands over first, so no write fails" },
   async run(args) {
-    const [apis, timeoutMs] = [apisForAdmin(args), TIMEOUT.readMs(args)];
+    const apis = apisForAdmin(args);
+    const timeoutMs = TIMEOUT.readMs(args);
     const { id, epoch } = await callAgent(
       apis,
       "/agents/restart",
@@ -189,7 +190,8 @@ const remove: Command = {
   ],
   examples: { "trivet node remove shop-3": "removes shop-3; an id or id prefix also works" },
   async run(args) {
-    const [node, isStolen] = [args.operand, args.has("stolen")];
+    const node = args.operand;
+    const isStolen = args.has("stolen");
     const apis = apisForAdmin(args, await resolveClusterApis(args));
     if (isStolen) await confirmNewKey(apis, args, TOKENS_IF_STOLEN);
     const response = await callAgent(

@@ -70,7 +70,8 @@ export const restoreCommand: Command = {
 };
 
 async function restoreTime(args: ParsedArguments, part: Part, untilMs: number): Promise<void> {
-  const [time, app] = [args.operand, args.text("app")];
+  const time = args.operand;
+  const app = args.text("app");
   const apis = apisForAdmin(args, await resolveClusterApis(args));
   const backups = backupsUntil(await fetchBackups(apis), untilMs);
   const warning =
@@ -202,7 +203,8 @@ function describeRest({ rest }: Partial<Loaded>): readonly string[] {
 }
 
 function describeLoaded({ rows, keys }: Partial<Loaded>): string {
-  const [sql, etcd] = [count(rows ?? 0, "row"), count(keys ?? 0, "etcd key")];
+  const sql = count(rows ?? 0, "row");
+  const etcd = count(keys ?? 0, "etcd key");
   if (rows === null && keys === null) return "it has no etcd keys, so nothing was changed";
   if (rows === null) return `${etcd}. The SQL tables are unchanged`;
   if (keys === null) return `${sql}. The etcd keys are unchanged`;

@@ -88,7 +88,8 @@ async function send(installer: ApiAddress, path: string): Promise<Transaction> {
 
 /** Prints each step until the installation ends or the box reboots. */
 async function follow(installer: ApiAddress, id: string): Promise<Transaction> {
-  let [printedStep, respondedMs] = ["", systemClock.nowMs()];
+  let printedStep = "";
+  let respondedMs = systemClock.nowMs();
   for (; ; await pause(systemClock, POLL_MS, NEVER)) {
     const transaction = await fetchTransaction(installer).catch((error: unknown) => {
       if (systemClock.nowMs() - respondedMs > RESTART_MS) throw error;

@@ -44,7 +44,8 @@ function changeCommand({ warn, readBack, ...command }: Change): Command {
     ...command,
     flags: [YES_FLAG, TIMEOUT, DATA_FLAG, API_FLAG],
     async run(args) {
-      const [apis, { operand }] = [apisForAdmin(args), args];
+      const apis = apisForAdmin(args);
+      const { operand } = args;
       const before = await readVolumes(apis);
       await confirm(warn(operand), apis, args);
       await callAgent(apis, `/kubernetes/volumes/${command.name}?${new URLSearchParams({ name: operand })}`);

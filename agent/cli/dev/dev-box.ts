@@ -113,9 +113,26 @@ export interface DevBox {
 /** Returns a command prefix that boots the box and runs a command in it. The box ends when that command or the parent process ends. */
 export function bootCommand({ name, directory, namespace }: DevBox, bundle: string): readonly string[] {
   return [
-    ...["setpriv", "--pdeathsig", "KILL", "nsenter", `--net=/run/netns/${namespace}`],
-    ...["sh", "-ec", ENTER, "enter", namespace, DELEGATE, "delegate", namespace, BOOT, "boot"],
-    ...[namespace, directory, name, process.execPath, bundle],
+    "setpriv",
+    "--pdeathsig",
+    "KILL",
+    "nsenter",
+    `--net=/run/netns/${namespace}`,
+    "sh",
+    "-ec",
+    ENTER,
+    "enter",
+    namespace,
+    DELEGATE,
+    "delegate",
+    namespace,
+    BOOT,
+    "boot",
+    namespace,
+    directory,
+    name,
+    process.execPath,
+    bundle,
   ];
 }
 

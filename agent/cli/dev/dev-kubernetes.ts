@@ -88,7 +88,8 @@ export async function setUpBoxNetwork(
 /** Claims the first network that no other cluster uses. The lock is an abstract socket, which the kernel releases if this process dies. */
 async function claimNetwork(scope: Scope): Promise<BoxNetwork> {
   for (let nth = 0; nth < CLUSTERS_MAX; nth++) {
-    const [name, subnet] = [`${PREFIX}${nth}`, `10.77.${nth}`];
+    const name = `${PREFIX}${nth}`;
+    const subnet = `10.77.${nth}`;
     const lock = createServer().listen(`\0${name}`);
     if (!(await once(lock, "listening").catch(() => null))) continue;
     scope.defer(() => lock.close());
@@ -110,8 +111,16 @@ export function inBox(
   const box = { ...locateBox(network, plan, plans), name: plan.name, directory: join(directory, plan.name) };
   const others = plans.filter((other) => other !== plan).map((other) => locateBox(network, other, plans));
   const flags = [
-    ...["--kubernetes", "on", "--http", `127.0.0.1:${plan.http}`, "--mqtt", `0.0.0.0:${MQTT_PORT}`],
-    ...["--socket", "/run/trivet/api.sock", "--site-address", `${network.siteAddress}/24`],
+    "--kubernetes",
+    "on",
+    "--http",
+    `127.0.0.1:${plan.http}`,
+    "--mqtt",
+    `0.0.0.0:${MQTT_PORT}`,
+    "--socket",
+    "/run/trivet/api.sock",
+    "--site-address",
+    `${network.siteAddress}/24`,
     ...others.flatMap(({ address }) => ["--peer", `mqtts://${address}:${MQTT_PORT}`]),
   ];
   // A dead box must be disconnected, because its network namespace outlives it and would keep responding to the other boxes.

@@ -37,7 +37,8 @@ const FIRST_ETCD_PORT = 23_791;
 const FIRST_DEVICES_PORT = 11_883;
 const PORTS_TRIED_MAX = 200;
 /** A site's id is hashed to one of `CLUSTERS` port ranges, each with `PORTS_PER_CLUSTER` ports. */
-const [CLUSTERS, PORTS_PER_CLUSTER] = [200, 10];
+const CLUSTERS = 200;
+const PORTS_PER_CLUSTER = 10;
 
 /**
  * Loads the nodes' names and ports from `dev.json` in `directory`, or creates that file. If another program now uses a saved port, the node

@@ -138,11 +138,25 @@ async function superviseNodes(scope: Scope, cluster: DevCluster, show: ShowNodes
     const placed = network ? inBox(network, plan, plans, directory) : onLoopback(plan, plans, directory);
     const command = [
       ...placed.prefix,
-      ...[process.execPath, ...process.execArgv, process.argv[1] ?? "", "agent"],
-      ...["--name", plan.name, "--cluster", "dev", "--key", keyFile, "--bootstrap-expect", `${plans.length}`],
+      process.execPath,
+      ...process.execArgv,
+      process.argv[1] ?? "",
+      "agent",
+      "--name",
+      plan.name,
+      "--cluster",
+      "dev",
+      "--key",
+      keyFile,
+      "--bootstrap-expect",
+      `${plans.length}`,
       // Discovery is off because dev clusters in other directories have the same cluster name.
-      ...["--discovery", "off", "--app-dir", join(directory, plan.name, "apps")],
-      ...["--http-admin", "on"],
+      "--discovery",
+      "off",
+      "--app-dir",
+      join(directory, plan.name, "apps"),
+      "--http-admin",
+      "on",
       ...placed.flags,
       ...flags,
     ];
@@ -159,9 +173,16 @@ async function superviseNodes(scope: Scope, cluster: DevCluster, show: ShowNodes
 function onLoopback(plan: DevNodePlan, plans: readonly DevNodePlan[], directory: string) {
   const others = plans.filter((other) => other !== plan);
   const flags = [
-    ...["--data", join(directory, plan.name), "--http", `127.0.0.1:${plan.http}`],
-    ...["--mqtt", `127.0.0.1:${plan.mqtt}`, "--etcd", `127.0.0.1:${plan.etcd}`],
-    ...["--device-mqtt", `127.0.0.1:${plan.devices}`],
+    "--data",
+    join(directory, plan.name),
+    "--http",
+    `127.0.0.1:${plan.http}`,
+    "--mqtt",
+    `127.0.0.1:${plan.mqtt}`,
+    "--etcd",
+    `127.0.0.1:${plan.etcd}`,
+    "--device-mqtt",
+    `127.0.0.1:${plan.devices}`,
     ...others.flatMap(({ mqtt }) => ["--peer", `mqtts://127.0.0.1:${mqtt}`]),
   ];
   return { prefix: [], flags };

@@ -64,7 +64,8 @@ export function diagnoseSyncLatency(score: AgentScore | null): Outcome {
 }
 
 /** The minimum Linux version. kube-proxy refuses to run in nftables mode on an older kernel. */
-const [MAJOR_MIN, MINOR_MIN] = [5, 13];
+const MAJOR_MIN = 5;
+const MINOR_MIN = 13;
 const MODULES = ["overlay", "bridge", "br_netfilter", "veth", "nf_tables", "nf_conntrack"];
 
 export interface Kernel {
@@ -119,7 +120,8 @@ export function diagnoseProbes(
   if (medianMs === undefined)
     return [problem(`${url} is unreachable (${error ?? "timeout"}).`, "Check address, cables and firewall.")];
   const lost = sent - roundTripsMs.length;
-  const [latency, loss] = [`latency is ${medianMs.toFixed(1)} ms`, `${lost} of ${sent} probes were lost`];
+  const latency = `latency is ${medianMs.toFixed(1)} ms`;
+  const loss = `${lost} of ${sent} probes were lost`;
   const problems = [];
   if (lost > LOST_MAX)
     problems.push(problem(`${url}: ${loss}.`, "Check cables and switch, and avoid Wi-Fi."));

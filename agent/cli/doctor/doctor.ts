@@ -59,7 +59,8 @@ export const doctorCommand: Command = {
   },
 };
 
-const [RESULT_WIDTH, CHECK_WIDTH] = [9, 11];
+const RESULT_WIDTH = 9;
+const CHECK_WIDTH = 11;
 
 function resultOf(outcome: CheckResult): string {
   return isProblem(outcome) ? outcome.severity : outcome.result;

@@ -141,7 +141,8 @@ export function createRouter(api: RouteContext & RouterOptions, watches: WatchHa
 }
 
 async function serve(route: ServiceRoute, request: ApiRequest, watches: WatchHandler): Promise<ApiResponse> {
-  const [{ bodyBytesMax, handle, follow }, { incoming, parameters }] = [route, request];
+  const { bodyBytesMax, handle, follow } = route;
+  const { incoming, parameters } = request;
   if (follow === undefined || !parameters.flag("follow"))
     return json(
       await handle(bodyBytesMax ? await readBody(incoming, bodyBytesMax) : new Uint8Array(), parameters),

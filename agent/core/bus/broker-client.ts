@@ -81,7 +81,8 @@ export class BrokerClient extends MqttClient {
   async #read(socket: Duplex): Promise<void> {
     const { clock, packetBytesMax, onTooLarge, packetsPerSecondMax = Infinity } = this.#guards;
     const reader = new PacketReader(packetBytesMax);
-    let [count, resumeMs] = [0, 0];
+    let count = 0;
+    let resumeMs = 0;
     for await (const chunk of socket) {
       for (const packet of reader.read(chunk)) {
         if (this.stream.destroyed) return;

@@ -26,7 +26,8 @@ export function decodePublish(
   const frame = bytes[0] === PLAIN_PUBLISH ? frameAt(bytes, 0) : null;
   if (frame === null) return null;
   const { headBytes, remainingLength } = frame;
-  const [topicAt, packetBytes] = [headBytes + TOPIC_LENGTH_BYTES, headBytes + remainingLength];
+  const topicAt = headBytes + TOPIC_LENGTH_BYTES;
+  const packetBytes = headBytes + remainingLength;
   if (remainingLength > remainingLengthMax || packetBytes > bytes.length || topicAt > packetBytes)
     return null;
   const payloadAt = topicAt + bytes.readUInt16BE(headBytes);
@@ -39,9 +40,14 @@ const EMPTY = Buffer.alloc(0);
 /** The maximum size of the remaining length field in a fixed header (MQTT 3.1.1, 2.2.3). */
 const LENGTH_BYTES_MAX = 4;
 /** The first bytes of the other packets that a broker may send (MQTT 3.1.1, 2.2). */
-const [CONNACK, PUBACK, SUBACK, UNSUBACK, PINGRESP] = [0x20, 0x40, 0x90, 0xb0, 0xd0];
+const CONNACK = 0x20;
+const PUBACK = 0x40;
+const SUBACK = 0x90;
+const UNSUBACK = 0xb0;
+const PINGRESP = 0xd0;
 /** The QoS flags in the first byte of a PUBLISH. */
-const [QOS_1, QOS_2] = [0x02, 0x04];
+const QOS_1 = 0x02;
+const QOS_2 = 0x04;
 const PACKET_ID_BYTES = 2;
 /** The advice for a server that speaks another protocol. */
 export const PORTAL = "check the port, and check for a captive portal";
@@ -102,7 +108,8 @@ export class PacketReader {
         if (this.#bytesLeft === 0) yield this.#sift(this.#partial);
         continue;
       }
-      const [type, frame] = [bytes.readUInt8(at), frameAt(bytes, at)];
+      const type = bytes.readUInt8(at);
+      const frame = frameAt(bytes, at);
       if (this.#isFirst && type !== CONNACK)
         throw new TrivetError("broker-unreachable", `the response is not MQTT: ${PORTAL}`);
       if (frame === null) {

@@ -22,7 +22,8 @@ export function isServiceRange(text: string): boolean {
 /** True if two valid ranges have an address in common. A single address may stand for a range. */
 export function isOverlapping(one: string, other: string): boolean {
   const asRange = (text: string): string => (isIPv4(text) ? `${text}/32` : text);
-  const [a, b] = [asRange(one), asRange(other)];
+  const a = asRange(one);
+  const b = asRange(other);
   return isWithin(a, b) || isWithin(b, a);
 }
 
@@ -55,9 +56,7 @@ function isAt(cidr: string, address: ipaddr.IPv4): boolean {
 
 function isWithin(inner: string, outer: string): boolean {
   if (!isCidr(inner) || !isCidr(outer)) return false;
-  const [[address, prefix], [network, networkPrefix]] = [
-    ipaddr.IPv4.parseCIDR(inner),
-    ipaddr.IPv4.parseCIDR(outer),
-  ];
+  const [address, prefix] = ipaddr.IPv4.parseCIDR(inner);
+  const [network, networkPrefix] = ipaddr.IPv4.parseCIDR(outer);
   return prefix >= networkPrefix && address.match(network, networkPrefix);
 }

@@ -95,7 +95,8 @@ function parseAnswer(records: readonly Answer[]): Message | null {
   if (pointer?.type !== "PTR" || service?.type !== "SRV" || text?.type !== "TXT") return null;
   if (host?.type !== "A" && host?.type !== "AAAA") return null;
   const attributes = new Map([text.data].flat().map((attribute) => splitAttribute(String(attribute))));
-  const [nodeId, cluster] = [attributes.get("node"), attributes.get("cluster")];
+  const nodeId = attributes.get("node");
+  const cluster = attributes.get("cluster");
   if (attributes.get("protocol") !== PROTOCOL || cluster === undefined) return null;
   if (nodeId === undefined || !NODE_ID.test(nodeId) || service.data.port === 0) return null;
   const { port } = service.data;

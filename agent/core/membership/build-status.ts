@@ -192,7 +192,8 @@ function findUnreachable(input: StatusInput, members: readonly MemberStatus[]): 
 function findSlow(input: StatusInput, members: readonly MemberStatus[]): readonly Problem[] {
   const announced = Object(announcedByLeader(input.replica, input.peers, "slow"));
   return members.flatMap((member) => {
-    const [cause, name] = [member.replication?.slow ?? announced[member.memberId], nameOf(member)];
+    const cause = member.replication?.slow ?? announced[member.memberId];
+    const name = nameOf(member);
     // A full disk or a stuck database delays a node's writes too, and the node names that cause itself.
     if (!cause || !member.reachable || !mayStandIn(problemsAt(input, member.nodeId))) return [];
     return cause === "disk"

@@ -109,7 +109,8 @@ export class Follower implements Role {
     this.#pings =
       message.wantsPings && this.#core.isVoter ? (this.#pings ?? new Pings(this.#core, to)) : null;
     this.#pings?.sendIfDue();
-    const [withoutLeader, writeMs] = [this.#pings?.latency, this.#core.recentWriteMs];
+    const withoutLeader = this.#pings?.latency;
+    const writeMs = this.#core.recentWriteMs;
     outbox.sendAfterHardState({
       kind: "heartbeat-response",
       from: id,

@@ -332,7 +332,8 @@ export class Leader implements Role {
 
   #committable(): number {
     const { nowMs, timing } = this.#core;
-    const [decided, copied] = [this.#peers.quorumMatch(), this.#peers.secondReplicaMatch()];
+    const decided = this.#peers.quorumMatch();
+    const copied = this.#peers.secondReplicaMatch();
     if (decided <= copied) return decided;
     this.#awaitsLearnerSinceMs ??= nowMs;
     // mark: raft: the only voter goes on without a learner whose disk hangs

@@ -174,7 +174,8 @@ export class Peers {
         const isResting = this.#core.nowMs < quiescence.endMs;
         const silence = !this.isActive(member, SILENT_TIMEOUTS) && { isSilent: true as const };
         const delay = !this.isActive(member, LATE_TIMEOUTS) && { isLate: true as const };
-        const [isActive, rttMs] = [this.isActive(member), roundTrips.typicalMs];
+        const isActive = this.isActive(member);
+        const rttMs = roundTrips.typicalMs;
         const signs = { ...delay, ...silence, ...(slowness && { slowness }) };
         return { member, match, next, state, rttMs, isActive, isResting, ...signs };
       });
@@ -219,7 +220,8 @@ export class Replicator {
   /** Sends a heartbeat to every peer that is not paused. */
   sendHeartbeats({ readContext, pauseEndMs, dueMs, wantsPings }: Heartbeats): void {
     const { id, term, commit, outbox, nowMs, pace, log } = this.#core;
-    const [sentMs, electionMs] = [Math.floor(nowMs), Math.ceil(pace.timing.electionMs)];
+    const sentMs = Math.floor(nowMs);
+    const electionMs = Math.ceil(pace.timing.electionMs);
     const header = { kind: "heartbeat-request", from: id, term, readContext, sentMs, electionMs } as const;
     for (const [to, { match, state, quiescence, roundTrips, slowness }] of this.#peers.others()) {
       if (nowMs < quiescence.endMs) continue;

@@ -20,7 +20,8 @@ const LISTED_MAX = 2 * TOKENS_MAX;
 /** While a token is due to expire, the time is checked at least this often, because the clock may be set. */
 const EXPIRY_CHECK_MS = 60_000;
 /** The limits on asking the leader about names that this node does not know. They are low, because any stranger can send such a name. */
-const [LOOKUPS_MAX, LOOKUP_MS] = [16, 2_000];
+const LOOKUPS_MAX = 16;
+const LOOKUP_MS = 2_000;
 
 /** Who has made a token. */
 export interface Maker {
@@ -368,7 +369,8 @@ export function isPasswordHash(text: string): boolean {
 
 /** Compares two secrets in constant time. */
 export function isSameSecret(one: string, other: string): boolean {
-  const [first, second] = [Buffer.from(one), Buffer.from(other)];
+  const first = Buffer.from(one);
+  const second = Buffer.from(other);
   return first.length === second.length && timingSafeEqual(first, second);
 }
 

@@ -3,7 +3,8 @@ import { isSameSecret } from "./access-tokens.ts";
 
 /** One of OWASP's recommended settings for scrypt. It needs 16 MiB, which even a small box can spare. */
 const COST = { N: 2 ** 14, r: 8, p: 5 };
-const [SALT_BYTES, HASH_BYTES] = [16, 32];
+const SALT_BYTES = 16;
+const HASH_BYTES = 32;
 
 /** Returns `scrypt:SALT:HASH`. Unlike a token, a password can be guessed, so its hash is salted and slow. It is computed in the thread pool. */
 export function hashPassword(

@@ -18,7 +18,8 @@ const WAITING_MAX = 1_000;
 const BATCH_MAX = 50;
 const FIELD_LENGTH_MAX = 500;
 const REJECTED_RATE = { burst: 5, intervalMs: 60_000 };
-const [RETRY_MS, TIMEOUT_MS] = [2_000, 10_000];
+const RETRY_MS = 2_000;
+const TIMEOUT_MS = 10_000;
 /** How long a stopping agent tries to store its last events. */
 const STOP_MS = 500;
 

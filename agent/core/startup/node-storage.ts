@@ -44,7 +44,8 @@ export class NodeStorage implements MemberStorage {
   /** Closes the databases and the log, after waiting for any pending `open`. */
   async close(): Promise<void> {
     await this.#lastOpening;
-    const [store, log] = [this.#store, this.#log];
+    const store = this.#store;
+    const log = this.#log;
     this.#store = null;
     this.#log = null;
     try {

@@ -211,7 +211,8 @@ export function packEntries(entries: readonly StoreEntry[]): PackedEntries {
   const buffer = new ArrayBuffer(positionBytes + entryBytes(entries));
   const positions = new Float64Array(buffer, 0, entries.length * FIELDS);
   const contents = new Uint8Array(buffer, positionBytes);
-  let [at, end] = [0, 0];
+  let at = 0;
+  let end = 0;
   const put = (part: Uint8Array | null | undefined): number => {
     if (!part) return NONE;
     contents.set(part, end);

@@ -109,7 +109,8 @@ export function derivePrivateKey(secret: Uint8Array, purpose: readonly string[])
   const curve = createECDH("prime256v1");
   curve.setPrivateKey(d);
   const point = curve.getPublicKey();
-  const [x, y] = [point.subarray(1, 1 + SCALAR_BYTES), point.subarray(1 + SCALAR_BYTES)];
+  const x = point.subarray(1, 1 + SCALAR_BYTES);
+  const y = point.subarray(1 + SCALAR_BYTES);
   const text = (part: Buffer): string => part.toString("base64url");
   return createPrivateKey({
     format: "jwk",

@@ -116,7 +116,8 @@ export class NodeCertificate {
    * that a device can pin them. All boxes have the same ones, even without a quorum, and a stolen box does not have the next ones.
    */
   deviceKeys(): Promise<readonly KeyObject[]> {
-    const [signer, { cluster }] = [this.#signer, this.#options];
+    const signer = this.#signer;
+    const { cluster } = this.#options;
     signer.deviceKeys ??= Promise.all([
       derivePrivateKey(signer.secret, ["devices ecdsa", cluster]),
       deriveRsaKey(signer.secret, ["devices rsa", cluster]),

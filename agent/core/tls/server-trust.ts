@@ -96,8 +96,18 @@ async function verifyAtStart(chain: readonly X509Certificate[], authorities: str
     await writeFile(join(cwd, "chain.pem"), chain.join(""));
     // `-trusted` excludes the system's CAs, and `-auth_level` weak keys and hashes. Of the last file, the first certificate is verified.
     const args = [
-      ...["verify", "-attime", `${Math.ceil(atMs / 1_000)}`, "-purpose", "sslserver", "-auth_level", "2"],
-      ...["-trusted", "roots.pem", "-untrusted", "chain.pem", "chain.pem"],
+      "verify",
+      "-attime",
+      `${Math.ceil(atMs / 1_000)}`,
+      "-purpose",
+      "sslserver",
+      "-auth_level",
+      "2",
+      "-trusted",
+      "roots.pem",
+      "-untrusted",
+      "chain.pem",
+      "chain.pem",
     ];
     await promisify(execFile)("openssl", args, { cwd, timeout: OPENSSL_MS, killSignal: "SIGKILL" });
     return null;

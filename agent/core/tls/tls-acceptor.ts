@@ -35,7 +35,8 @@ export async function createTlsAcceptor(
   let loaded: string | null = null;
   const load = async (): Promise<void> => {
     const pairs = [await certificate()].flat();
-    const [cert, key] = [pairs.map(({ cert }) => cert), pairs.map(({ key }) => key)];
+    const cert = pairs.map(({ cert }) => cert);
+    const key = pairs.map(({ key }) => key);
     const next = [cert, key].join();
     if (next === loaded) return;
     // Node would treat an empty file as no certificate, and every handshake would fail.

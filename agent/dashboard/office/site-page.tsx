@@ -47,12 +47,11 @@ export function SitePage({ site }: { readonly site: string }): preact.JSX.Elemen
 }
 
 function appsOf({ report }: SiteView): Pairs {
-  const [running, failing] = [
-    new Map(Object.entries(report?.apps ?? {})),
-    new Map(Object.entries(report?.failing ?? {})),
-  ];
+  const running = new Map(Object.entries(report?.apps ?? {}));
+  const failing = new Map(Object.entries(report?.failing ?? {}));
   return [...new Set([...running.keys(), ...failing.keys()])].sort().map((app) => {
-    const [release, failed] = [running.get(app), failing.get(app)];
+    const release = running.get(app);
+    const failed = failing.get(app);
     const text = release === undefined ? "not installed" : `release ${release}`;
     if (failed === undefined) return [app, text];
     return failed === release

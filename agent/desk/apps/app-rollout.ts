@@ -48,7 +48,8 @@ export async function prepareSteps(
   const { rollout: unfinished, plan: _, ...stable } = app.document;
   const isResumed = ({ for: each }: Group) => isDeepStrictEqual(unfinished, { for: each, target });
   const left = trials.slice(Math.max(0, trials.findIndex(isResumed)));
-  const [first, before] = [app.nextVersion, { ...stable, latest: after.latest }];
+  const first = app.nextVersion;
+  const before = { ...stable, latest: after.latest };
   const sign = (group: Group, nth: number, document: AppDocument): RolloutStep => {
     const version = first + nth;
     return { ...group, version, document: signAppDocument({ ...document, version }, key).toString("base64") };

@@ -78,7 +78,8 @@ export function listChanges(before: Contents | null, after: Contents, namespace:
         JSON.parse(JSON.stringify(object)),
       ]),
     );
-  const [old, next] = [byTitle(before), byTitle(after)];
+  const old = byTitle(before);
+  const next = byTitle(after);
   const objects = [...new Set([...next.keys(), ...old.keys()])].flatMap((title) => {
     if (!old.has(title) || !next.has(title)) return `${old.has(title) ? "removed" : "added"} ${title}`;
     return isDeepStrictEqual(old.get(title), next.get(title)) ? [] : `changed ${title}`;

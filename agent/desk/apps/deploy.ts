@@ -61,7 +61,8 @@ export const TIMEOUT = durationFlag({
 
 /** Makes a release of the operands, and rolls it out. Resolves with the exit code. */
 export async function deploy(args: ParsedArguments): Promise<number> {
-  const [shares, timeoutS] = [parseShares(args), Math.ceil(TIMEOUT.readMs(args) / 1_000)];
+  const shares = parseShares(args);
+  const timeoutS = Math.ceil(TIMEOUT.readMs(args) / 1_000);
   const source = await readSource(args);
   return ship(args, shares, async (session) => {
     const name = args.text("name") ?? session.shipper.app ?? source.name;

@@ -133,7 +133,8 @@ async function copyImage(
 ): Promise<ReleaseImage> {
   const { repository, name } = normalize(reference);
   const local = archived.flatMap(({ names, source }) => (names.includes(name) ? source : []));
-  const [manifests, blobs]: [object[], Record<string, readonly Blob[]>] = [[], {}];
+  const manifests: object[] = [];
+  const blobs: Record<string, readonly Blob[]> = {};
   for (const arch of architectures) {
     const platform = { ...(PLATFORMS[arch] ?? { architecture: arch }), os: "linux" };
     const found: string[] = [];

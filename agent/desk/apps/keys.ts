@@ -61,7 +61,8 @@ export const LIMIT_FLAGS: readonly FlagSpec[] = [
 
 /** Makes or revokes a team's key. Only the operator can, in the fleet's directory. */
 export function key(args: ParsedArguments): Promise<void> {
-  const [fleet, name] = [knownFleet(), args.text("name") ?? DEFAULT_NAME];
+  const fleet = knownFleet();
+  const name = args.text("name") ?? DEFAULT_NAME;
   if (plainName.parse(name) === undefined) throw new UsageError(`--name: ${plainName.allowed}`);
   assertServerPresent(fleet);
   const act = async (session: Session): Promise<void> => {
@@ -117,7 +118,14 @@ async function createKey(
   const password = hasServer ? newPassword() : null;
   const keys = [...entry.team.keys, { name, key: formatKeyLine(privateKey), expiresS }];
   const content: TeamKey = {
-    ...{ fleet, app: app.name, name, expiresS, broker, authorities, registry: registry ?? "", password },
+    fleet,
+    app: app.name,
+    name,
+    expiresS,
+    broker,
+    authorities,
+    registry: registry ?? "",
+    password,
     artifactKey: publicPem(session.shipper.key),
     key: `${privateKey.export({ type: "pkcs8", format: "pem" })}`,
   };
@@ -142,7 +150,8 @@ async function createKey(
 
 /** Encrypts a secret from stdin for one app, and prints the placeholder that stands for it. */
 export async function sealSecret(args: ParsedArguments): Promise<void> {
-  const [plain, site] = [await readSecret(`trivet app seal ${args.operand}`), args.text("for-site")];
+  const plain = await readSecret(`trivet app seal ${args.operand}`);
+  const site = args.text("for-site");
   const sealed = await withSession(args, async (session) => {
     const { fleet } = session.shipper;
     const app = await session.open(args.operand, findEntry(session, args.operand, args));

@@ -17,7 +17,8 @@ export const KEEP_FLAG: FlagSpec = {
 
 /** Deletes old releases and artifacts from the registry. Its garbage collection then frees their blobs. */
 export function prune(args: ParsedArguments): Promise<void> {
-  const [fleet, keep] = [knownFleet(), Number(args.text(KEEP_FLAG.name) ?? KEEP)];
+  const fleet = knownFleet();
+  const keep = Number(args.text(KEEP_FLAG.name) ?? KEEP);
   if (!Number.isInteger(keep) || keep < 1)
     throw new UsageError("--keep must be a whole number of at least 1");
   /** `used` has the hashes that must stay. A tag is a number, and the start of a hash. */

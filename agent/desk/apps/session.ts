@@ -93,7 +93,8 @@ export class Session {
 
   /** True if the fleet's directory has another registry than the catalog, or another login for it. */
   get hasNewRegistry(): boolean {
-    const [{ catalog }, { app, fleet }] = [this, this.shipper];
+    const { catalog } = this;
+    const { app, fleet } = this.shipper;
     if (app !== null || catalog === null) return false;
     const scope = { fleet: fleet.fleet, app: REGISTRY_LOGIN };
     const login = catalog.login ? unseal(catalog.login, readSealingKeys(), scope) : null;
@@ -120,7 +121,8 @@ export class Session {
 
   /** Retains the sealing keys for each site. A site needs that only if the key has changed since it was enrolled. */
   async sendSealingKeys(): Promise<void> {
-    const [{ fleet, sites }, pems] = [this.shipper.fleet, readTextFile(SEALING_KEY)];
+    const { fleet, sites } = this.shipper.fleet;
+    const pems = readTextFile(SEALING_KEY);
     for (const [site, { key }] of Object.entries(sites)) {
       const own = { fleet, site, identity: parseTrustedKey(key, FLEET_FILE) };
       await this.broker.send(fleetTopics(own).sealingKeys, wrapSealingKeys(pems, own), true);
@@ -139,7 +141,9 @@ export class Session {
     const [sealingKey] = readSealingKeys();
     const login = readSitesLogin();
     const catalog = {
-      ...{ fleet, registry, version: nextVersion(0, this.catalog?.version ?? 0, false) },
+      fleet,
+      registry,
+      version: nextVersion(0, this.catalog?.version ?? 0, false),
       ...(login && { login: seal(login, sealingKey, { fleet, app: REGISTRY_LOGIN }) }),
       sealingKey: formatKeyLine(sealingKey),
       successions: successions?.artifact ?? [],

@@ -48,7 +48,8 @@ export async function ship(
     const { app, entries, propose } = await open(session);
     const { name, document } = app;
     const isKnown = await checkerOf(app);
-    const [sites, pilots] = [readSites(args, "sites", isKnown), readSites(args, "pilots", isKnown)];
+    const sites = readSites(args, "sites", isKnown);
+    const pilots = readSites(args, "pilots", isKnown);
     const flags = parseRunFlags(args, readSites(args, "skip", isKnown) ?? []);
     if (sites !== null && pilots !== null) throw new UsageError("Pass either --sites or --pilots");
 
@@ -90,8 +91,11 @@ export async function ship(
     const trials = shares === null ? [] : sites === null ? groupsOf(pilots ?? [], shares) : [groupFor(sites)];
     const everyone = { ...groupFor(sites), ...(shares !== null && { label: "confirmation" }) };
     return {
-      ...{ ...flags, ...(shares === null && { stopAt: 100 }) },
-      ...{ app: name, sites, release: id.number },
+      ...flags,
+      ...(shares === null && { stopAt: 100 }),
+      app: name,
+      sites,
+      release: id.number,
       rollout: await prepareSteps(app, after, targetFor(after, sites), trials, everyone),
     };
   });
@@ -114,9 +118,16 @@ export function draftRelease(
   // A stolen key may have signed any number.
   const number = Math.min(document.latest?.number ?? 0, document.version) + 1;
   const release = {
-    ...{ at: Math.floor(Date.now() / 1_000), by: session.shipper.name, description },
-    ...{ previous: document.latest, replaces: document.all.release?.number ?? null },
-    ...{ timeoutS, siteValues, images, tables, objects },
+    at: Math.floor(Date.now() / 1_000),
+    by: session.shipper.name,
+    description,
+    previous: document.latest,
+    replaces: document.all.release?.number ?? null,
+    timeoutS,
+    siteValues,
+    images,
+    tables,
+    objects,
   };
   const blob = packRelease(release);
   return { id: { ...describeBlob(blob), number, origin: origin ?? number }, release, blob };

@@ -81,7 +81,11 @@ export function readShipper(args: ParsedArguments): Shipper {
 export function asOperator(fleet: Fleet, key: KeyObject): Shipper {
   const login = findOfficeLogin("rollout");
   return {
-    ...{ fleet, app: null, name: "operator", key, artifactKey: key },
+    fleet,
+    app: null,
+    name: "operator",
+    key,
+    artifactKey: key,
     withLogin: (act) =>
       fleet.hasServer && login
         ? withFreeUser(APP_USERS, SECRETS, (user) => act({ ...login, user }))
@@ -111,7 +115,9 @@ function asTeam({
   const unknown = { updates: null, operators: [], grantKey: "", firstArtifactKey: "", grants: [], sites: {} };
   return {
     fleet: { fleet, broker, authorities, registry, hasServer: password !== null, ...unknown },
-    ...{ app, name, key: parseSigningKey(keys.key, "The team's key") },
+    app,
+    name,
+    key: parseSigningKey(keys.key, "The team's key"),
     artifactKey: parseTrustedKey(keys.artifactKey, "The team's key"),
     async withLogin(act) {
       if (password === null) return act(null);

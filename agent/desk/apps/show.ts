@@ -20,8 +20,11 @@ import { withApp, withSession } from "./session.ts";
 
 /** A site's state, worst first. A site is `behind` until it has the published document. */
 const STATES = [...APP_STATES.slice(0, 2), "behind", "unknown", ...APP_STATES.slice(2)] as const;
-const [ROWS_MAX, CAUSES_MAX, HISTORY_MAX] = [20, 8, 100];
-const [PAST_MAX, PAST_MS] = [3, 7 * UNIT_MS.d];
+const ROWS_MAX = 20;
+const CAUSES_MAX = 8;
+const HISTORY_MAX = 100;
+const PAST_MAX = 3;
+const PAST_MS = 7 * UNIT_MS.d;
 const BAR_WIDTH = 30;
 const WATCH_MS = 2_000;
 

@@ -52,7 +52,8 @@ export interface Source {
 export async function readSource(args: ParsedArguments): Promise<Source> {
   const absent = args.operands.find((path) => !existsSync(path));
   if (absent !== undefined) throw new UsageError(`${absent} does not exist`);
-  const [archives, paths]: [string[], string[]] = [[], []];
+  const archives: string[] = [];
+  const paths: string[] = [];
   for (const path of args.operands) {
     const isPackedChart =
       path.endsWith("gz") && /^[^/]+\/Chart\.yaml$/m.test(await runTool("tar", "-tzf", resolve(path)));
@@ -105,10 +106,8 @@ async function renderChart(path: string, app: string, namespace: string, args: P
     "--skip-tests",
     ...values,
   ];
-  const [objects, again] = [
-    parseManifests(path, await runTool("helm", ...words)),
-    parseManifests(path, await runTool("helm", ...words)),
-  ];
+  const objects = parseManifests(path, await runTool("helm", ...words));
+  const again = parseManifests(path, await runTool("helm", ...words));
   const differing = objects.find((object, nth) => !isDeepStrictEqual(object, again[nth]));
   if (differing === undefined) return [...objects, ...(await findUpgradeHooks(path, words, objects))];
   throw new UsageError(

@@ -65,7 +65,8 @@ export function compareLists(
     const own = lines.filter((line) => !others.has(line));
     return new Map(own.map((line) => [keyOf(parseJson(line.slice(1)) as Value[]), line]));
   };
-  const [old, next] = [ownOf(before, oldLines, new Set(newLines)), ownOf(after, newLines, new Set(oldLines))];
+  const old = ownOf(before, oldLines, new Set(newLines));
+  const next = ownOf(after, newLines, new Set(oldLines));
   const removals = [...old.keys()].flatMap((key) => (next.has(key) ? [] : `-${key}`));
   const changed = old.size - removals.length;
   const source =
@@ -94,7 +95,8 @@ export async function patchTables(
   const patchList = async (name: string, list: List): Promise<List> => {
     const before = findList(findTable(current?.tables, name), list.for);
     if (before?.full.sha256 === list.full.sha256) return { ...list, patch: before.patch };
-    const [oldLines, newLines] = [before && (await readLines(app, before)), await readLines(app, list)];
+    const oldLines = before && (await readLines(app, before));
+    const newLines = await readLines(app, list);
     const patch =
       before && oldLines && newLines ? compareLists(before, oldLines, list, newLines).patch : null;
     if (patch) uploads.push(patch);

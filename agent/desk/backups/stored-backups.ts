@@ -88,7 +88,8 @@ export class StoredBackups {
 
   /** Removes the backups that `selectKept` does not keep, and frees their space. Resolves with the numbers that it has read back. */
   async prune(): Promise<{ readonly removed: number; readonly kept: number }> {
-    let [removed, kept] = [0, 0];
+    let removed = 0;
+    let kept = 0;
     for (const repositories of this.#places) {
       const before = await this.#list(repositories);
       const trusted = before.filter(({ isSuspect }) => !isSuspect);
@@ -172,10 +173,8 @@ export class StoredBackups {
 
 function findPlaces(fleet: Fleet, site: string): readonly (readonly Repository[])[] {
   const { keys } = parseEnrolment(readTextFile(sitePaths(site).credentials)).backups;
-  const [url, bucket] = [
-    backupsUrl(fleet, site),
-    existsSync(BUCKET_FILE) ? readTextFile(BUCKET_FILE).trim() : null,
-  ];
+  const url = backupsUrl(fleet, site);
+  const bucket = existsSync(BUCKET_FILE) ? readTextFile(BUCKET_FILE).trim() : null;
   const form = "the URL of the sites' bucket, like https://KEY:SECRET@s3.example/BUCKET/PREFIX";
   if (url === null && bucket === null)
     throw new UsageError(`This fleet has no server of its own. Create ${BUCKET_FILE} with ${form}`);

@@ -42,7 +42,8 @@ export async function readNetworkFlags(args: ParsedArguments): Promise<string | 
   for (const [flag, needed] of Object.entries(NEEDS))
     if (args.has(flag) && !args.has(needed)) throw new UsageError(`--${flag} needs --${needed}`);
   if (!NETWORK_FLAGS.some(({ name }) => args.has(name))) return null;
-  const [ssid, apn] = [args.text("wifi"), args.text("apn")];
+  const ssid = args.text("wifi");
+  const apn = args.text("apn");
   const addressing = readAddressing(args);
   const network = {
     version: 2,
@@ -59,7 +60,8 @@ export async function readNetworkFlags(args: ParsedArguments): Promise<string | 
 }
 
 function readAddressing(args: ParsedArguments): object {
-  const [cidr, gateway] = [args.text("address"), args.text("gateway")];
+  const cidr = args.text("address");
+  const gateway = args.text("gateway");
   if (cidr === undefined) return DHCP;
   const [, address = "", prefix] = /^(.*)\/([89]|[12]\d|30)$/.exec(cidr) ?? [];
   if (!isIPv4(address))

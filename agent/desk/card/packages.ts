@@ -69,7 +69,8 @@ export async function findPackages(args: ParsedArguments, arch: string | null): 
 
 /** Makes the check that `install.sh` will make on the box, with the key in that script, so that a bad release fails at the desk. */
 function assertSigned(directory: string): void {
-  const [list, signature] = [join(directory, CHECKSUMS), join(directory, SIGNATURE)];
+  const list = join(directory, CHECKSUMS);
+  const signature = join(directory, SIGNATURE);
   if (!existsSync(signature))
     throw new UsageError(`${signature} is missing, so a box cannot verify the release. Download it again`);
   const [key] = PUBLIC_KEY.exec(readTextFile(join(directory, "install.sh"))) ?? [];
@@ -87,7 +88,8 @@ export async function assertRoom(
 ): Promise<void> {
   const freed = existsSync(to) ? await sizeOf(to, await readdir(to)) : 0;
   const { bavail, bsize } = await statfs(partition);
-  const [needed, free] = [(await sizeOf(directory, names)) + SPARE_BYTES, bavail * bsize + freed];
+  const needed = (await sizeOf(directory, names)) + SPARE_BYTES;
+  const free = bavail * bsize + freed;
   if (needed <= free) return;
   const [neededMb, freeMb] = [needed, free].map((bytes) => Math.round(bytes / 1e6));
   throw new TrivetError(

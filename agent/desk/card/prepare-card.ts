@@ -18,7 +18,9 @@ import { readNetworkFlags } from "./network.ts";
 import { assertRoom, copyPackages, findPackages } from "./packages.ts";
 
 // `packaging/card.sh` reads these files on the box, and `packaging/image/boot/card/trivet/README.txt` describes them.
-const [KEY, STATUS, PACKAGES] = ["trivet/trivet-key", "trivet/status.txt", "trivet/packages"];
+const KEY = "trivet/trivet-key";
+const STATUS = "trivet/status.txt";
+const PACKAGES = "trivet/packages";
 /** Says whose card this is. It has no secret, so it stays on the card. */
 const LABEL = "trivet/card.json";
 const NEW_STATUS = `NEW: The box has not read this card yet.
@@ -114,7 +116,8 @@ function describeStart(boxes: number): string {
 
 /** Reads `--site` or `--key`, and the secrets that they name. */
 function readOwner(args: ParsedArguments, card: BootPartition): Owner {
-  const [given, keyFile] = [args.text("site"), args.text("key")];
+  const given = args.text("site");
+  const keyFile = args.text("key");
   if ((given === undefined) === (keyFile === undefined))
     throw new UsageError("Pass either --site SITE, or --key FILE for a cluster without a fleet");
   const site = given === undefined ? null : knownSite(knownFleet(), given);

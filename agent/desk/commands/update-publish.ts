@@ -36,7 +36,8 @@ export const publishCommand: Command = {
       "writes www/stable.json; serve the directory with any web server",
   },
   async run(args) {
-    const [directory, channel] = [args.operand, args.text("name") ?? "stable"];
+    const directory = args.operand;
+    const channel = args.text("name") ?? "stable";
     const share = Number((args.text("share") ?? "100").trim() || Number.NaN);
     if (plainName.parse(channel) === undefined) throw new UsageError(`--name: ${plainName.allowed}`);
     if (!(share >= 0 && share <= 100)) throw new UsageError("--share must be a percentage from 0 to 100");

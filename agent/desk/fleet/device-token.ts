@@ -6,7 +6,8 @@ import { DOCUMENT_FILE, editDocument } from "./directory/document-file.ts";
 
 /** Creates a token for MQTT devices, writes its hash into a document file, and prints the token. With a password, there is no token. */
 export async function createDeviceToken(args: ParsedArguments): Promise<void> {
-  const [name, path] = [args.operand, args.text("document") ?? DOCUMENT_FILE];
+  const name = args.operand;
+  const path = args.text("document") ?? DOCUMENT_FILE;
   const token = newAccessToken(name);
   if (parseTokenName(token) !== name)
     throw new UsageError("The token's name must be 1 to 63 letters, digits, dots, dashes or underscores");

@@ -216,7 +216,8 @@ class BrokerChecks {
     const probe = await this.#connect();
     await probe.subscribe(copy.topic);
     const bytes = await probe.next(copy.topic);
-    const [version, wanted] = [(bytes && copy.open(bytes)?.content.version) ?? 0, newest.content.version];
+    const version = (bytes && copy.open(bytes)?.content.version) ?? 0;
+    const wanted = newest.content.version;
     return [
       version >= wanted
         ? ok(`The broker has version ${formatVersion(version)}.`)

@@ -57,7 +57,8 @@ interface Credentials {
 
 /** Adds the sites to `fleet.json` and to the server, and writes their credentials. If any input is bad, it throws before writing anything. */
 export async function enrol(args: ParsedArguments): Promise<void> {
-  const [fleet, sites] = [knownFleet(), args.operands];
+  const fleet = knownFleet();
+  const sites = args.operands;
   assertNewSites(fleet, sites);
   if (args.has("generate-password") && args.has("password-file"))
     throw new UsageError("Use either --generate-password or --password-file, not both");

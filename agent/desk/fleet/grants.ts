@@ -97,7 +97,9 @@ export const GRANT_FLAGS: readonly FlagSpec[] = [
 
 /** Signs a grant, and writes it to `NAME.grant`, or to `secrets/` if it is for the key at this desk. */
 export async function grant(args: ParsedArguments): Promise<void> {
-  const [fleet, name, keyPath = OWN_KEY] = [knownFleet(), args.operand, args.text("key")];
+  const fleet = knownFleet();
+  const name = args.operand;
+  const keyPath = args.text("key") ?? OWN_KEY;
   if (plainName.parse(name) === undefined)
     throw new UsageError(`${JSON.stringify(name)} is not a valid name: ${plainName.allowed}`);
   const key = parseTrustedKey(readTextFile(keyPath), keyPath);
@@ -170,7 +172,8 @@ export async function issueGrant(
   file: string,
 ): Promise<IssuedGrant> {
   assertServerPresent(fleet);
-  const [id, signedMs] = [randomBytes(GRANT_ID_BYTES).toString("hex"), Date.now()];
+  const id = randomBytes(GRANT_ID_BYTES).toString("hex");
+  const signedMs = Date.now();
   const issued = { id, ...terms, keyId: idOfKey(key), signedMs, expiresMs: signedMs + lifeMs };
   await recordAtDesk("grant created", issued);
   const plain = fleet.hasServer ? newPassword() : null;
@@ -247,7 +250,9 @@ export async function listGrants(args: ParsedArguments): Promise<void> {
 
 /** Revokes a person's grants. Resolves with exit code 3 if a site has not confirmed that yet. */
 export async function revoke(args: ParsedArguments): Promise<number> {
-  const [known, name, key] = [knownFleet(), args.operand, FLEET_KEY.read(args)];
+  const known = knownFleet();
+  const name = args.operand;
+  const key = FLEET_KEY.read(args);
   if (idOfKey(key) !== keyIdsOf(known).at(-1))
     throw new UsageError(`${args.text("key") ?? FLEET_KEY.defaultPath} is not the fleet's current key`);
   if (!known.grants.some((each) => each.name === name))

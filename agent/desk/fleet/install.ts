@@ -121,7 +121,8 @@ export function deploy(args: ParsedArguments): Promise<number> {
 /** Rolls out artifacts by adding them to the published document. Resolves with the exit code. */
 export async function rollOutArtifacts(args: ParsedArguments, source: ArtifactSource): Promise<number> {
   // Check all flags first, because the build may take a long time.
-  const [shares, window] = [parseShares(args), args.text("window")];
+  const shares = parseShares(args);
+  const window = args.text("window");
   if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
     throw new UsageError(`--window: ${optionalTimeWindow.allowed}`);
   const fleet = knownFleet();

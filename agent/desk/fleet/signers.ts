@@ -83,7 +83,8 @@ export function assertAcceptable(
 ): void {
   const reports = polled.flatMap(([id, { report }]) => (report === null ? [] : [[id, report] as const]));
   const name = site === undefined ? "fleet" : "site";
-  const [old, current] = [idOfKey(key), idOfKey(newKey ?? key)];
+  const old = idOfKey(key);
+  const current = idOfKey(newKey ?? key);
   const refusal = (sites: typeof reports, why: string): TrivetError =>
     new TrivetError(
       "conflict",

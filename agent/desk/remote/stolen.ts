@@ -19,7 +19,8 @@ export async function stolen(args: ParsedArguments): Promise<void> {
   const site = args.operand;
   knownSite(knownFleet(), site);
   const { theft, staying } = await readTheft(args, site);
-  const [since, kept] = [new Date(theft.sinceMs).toISOString(), staying.join(", ") || "no box"];
+  const since = new Date(theft.sinceMs).toISOString();
+  const kept = staying.join(", ") || "no box";
   // The flags describe the site's connection to the broker, not the operator's.
   const noFlags = { ...args, has: () => false, text: () => undefined };
   const published = await readBroker(noFlags, site);

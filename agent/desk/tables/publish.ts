@@ -135,7 +135,8 @@ async function readSources(
 
 /** Removes a table from the sites, or with `--for` one of its lists. Resolves with the exit code. */
 export function removeTable(args: ParsedArguments): Promise<number> {
-  const [table, conditions] = [args.operand, readConditions(args)];
+  const table = args.operand;
+  const conditions = readConditions(args);
   return ship(args, null, async (session) => {
     const app = await session.open(ownerOf(session, table));
     const propose = async (current: Release | null): Promise<Proposal> => {
@@ -285,7 +286,8 @@ function readConditions(args: ParsedArguments): List["for"] {
 /** It is no error, since a list may be published before its sites get their label. A team cannot read the labels. */
 async function warnIfUnmatched({ broker, shipper }: Session, conditions: List["for"]): Promise<void> {
   if (isDefault(conditions) || shipper.app !== null) return;
-  const [{ fleet }, documents] = [shipper.fleet, await broker.documents(broker.sites)];
+  const { fleet } = shipper.fleet;
+  const documents = await broker.documents(broker.sites);
   const matches = (site: string) =>
     ruleMatches({ for: conditions, set: {} }, { fleet, site, node: null }, documents.get(site)?.labels ?? {});
   if (!broker.sites.some(matches))

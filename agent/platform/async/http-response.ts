@@ -13,7 +13,8 @@ const ERROR_BYTES_MAX = 4 * 1024 * 1024;
  * `response` nor `error`, and ignores the request's signal and timeout.
  */
 export function responseTo(request: ClientRequest, bodyBytesMax: number): Promise<IncomingMessage> {
-  let [interim, bodyBytes] = [0, 0];
+  let interim = 0;
+  let bodyBytes = 0;
   return new Promise((resolve, reject) => {
     // This listener must stay, because a malformed body fails the request as well as the response.
     request.on("error", reject);

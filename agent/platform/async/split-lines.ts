@@ -5,7 +5,8 @@ import { TrivetError } from "../trivet-error.ts";
  * does not escape. Throws `too-large` at a line of more than `bytesMax`.
  */
 export async function* splitLines(chunks: AsyncIterable<Buffer>, bytesMax: number): AsyncGenerator<string> {
-  let [pieces, bytes]: [Buffer[], number] = [[], 0];
+  let pieces: Buffer[] = [];
+  let bytes = 0;
   for await (let chunk of chunks) {
     for (let end = chunk.indexOf("\n"); end >= 0; end = chunk.indexOf("\n")) {
       yield Buffer.concat([...pieces, chunk.subarray(0, end)]).toString();

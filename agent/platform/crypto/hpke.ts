@@ -14,7 +14,9 @@ const KEY_BYTES = 16;
 const NONCE_BYTES = 12;
 const TAG_BYTES = 16;
 
-const [KEM_ID, KDF_ID, AEAD_ID] = [uint16(0x0020), uint16(0x0001), uint16(0x0001)];
+const KEM_ID = uint16(0x0020);
+const KDF_ID = uint16(0x0001);
+const AEAD_ID = uint16(0x0001);
 const KEM_SUITE = Buffer.concat([Buffer.from("KEM"), KEM_ID]);
 const HPKE_SUITE = Buffer.concat([Buffer.from("HPKE"), KEM_ID, KDF_ID, AEAD_ID]);
 const MODE_BASE = Buffer.of(0);

@@ -254,7 +254,8 @@ const STRICT_ITEMS_MAX = 128;
 
 function parseStrictly(bytes: Uint8Array): unknown {
   const input = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength);
-  let [at, items] = [0, 0];
+  let at = 0;
+  let items = 0;
   const take = (length: number): Buffer => {
     at += length;
     return at <= input.length ? input.subarray(at - length, at) : malformed("more bytes");
@@ -264,7 +265,8 @@ function parseStrictly(bytes: Uint8Array): unknown {
     if (head === 0xf6) return null;
     // cbor-x writes integers of 2^32 and above as floats.
     if (head === 0xfb) return take(8).readDoubleBE();
-    const [major, size] = [head >> 5, head & 31];
+    const major = head >> 5;
+    const size = head & 31;
     const argument = size < 24 ? size : take(1 << (size - 24)).readUIntBE(0, 1 << (size - 24));
     if (major === 0) return argument;
     if (major === 2) return take(argument);

@@ -76,7 +76,8 @@ const DEPTH_MAX = 100;
 
 /** Limits the nesting, because `lossless-json` would recurse until the stack overflows. */
 function assertShallow(text: string): void {
-  let [depth, isInString] = [0, false];
+  let depth = 0;
+  let isInString = false;
   for (let at = 0; at < text.length; at++) {
     const character = text[at];
     if (character === "\\") at++;
@@ -90,6 +91,7 @@ function assertShallow(text: string): void {
 
 function malformed(text: string, position: number, reason: string): TrivetError {
   const before = text.slice(0, position);
-  const [line, column] = [before.split("\n").length, position - before.lastIndexOf("\n")];
+  const line = before.split("\n").length;
+  const column = position - before.lastIndexOf("\n");
   return new TrivetError("malformed-json", `Invalid JSON at line ${line}, column ${column}. ${reason}.`);
 }

@@ -12,7 +12,8 @@ import { messageOf, TrivetError } from "../trivet-error.ts";
 /** A 64-bit integer. It is a BigInt if a number would lose precision. */
 export type Integer = number | bigint;
 
-const [VARINT, BYTES] = [0, 2] as const;
+const VARINT = 0;
+const BYTES = 2;
 
 interface Kind<T> {
   readonly wire: typeof VARINT | typeof BYTES;
@@ -136,7 +137,8 @@ export class Message<T> {
     for (const [name, { kind, isRepeated }] of this.fields) value[name] = isRepeated ? [] : kind.empty;
     while (reader.pos < reader.len) {
       const tag = reader.tag();
-      const [number, wire] = [tag >>> 3, tag & 7];
+      const number = tag >>> 3;
+      const wire = tag & 7;
       const [name = "", field] = this.#byNumber.get(number) ?? [];
       if (field === undefined) reader.skipType(wire, 0, number);
       else if (field.isRepeated) readRepeated(reader, wire, field.kind, value[name] as unknown[]);

@@ -59,7 +59,8 @@ export async function writeJsonInTurns(
 ): Promise<void> {
   const { indent, depth, clock } = options;
   if (value === null || typeof value !== "object") return writeJsonTo(sink, value);
-  let [steps, sinceMs] = [0, clock.nowMs()];
+  let steps = 0;
+  let sinceMs = clock.nowMs();
   for (const _ of writeSteps(sink, value, { indent, level: 0, depth })) {
     steps += 1;
     if (steps % STEPS_PER_CHECK !== 0 || clock.nowMs() - sinceMs < TURN_MS) continue;

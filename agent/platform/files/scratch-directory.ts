@@ -43,7 +43,8 @@ export class ScratchDirectory {
   /** Writes a file and resolves with its size. On failure, removes the file and rejects with `disk-full` or the error from `pieces`. */
   async write(path: string, pieces: AsyncIterable<Uint8Array>): Promise<number> {
     const file = await open(path, "wx", 0o600);
-    let [bytes, checkAt] = [0, 0];
+    let bytes = 0;
+    let checkAt = 0;
     try {
       for await (const piece of pieces) {
         if (bytes + piece.byteLength > checkAt) {

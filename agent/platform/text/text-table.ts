@@ -35,7 +35,8 @@ export function widthOf(text: string): number {
 
 /** Returns the start of the text that fits into `widthMax` terminal cells. */
 export function cutToWidth(text: string, widthMax: number): string {
-  let [start, width] = ["", 0];
+  let start = "";
+  let width = 0;
   for (const { segment } of new Intl.Segmenter().segment(text)) {
     width += stringWidth(segment);
     if (width > widthMax) break;

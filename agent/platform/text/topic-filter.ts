@@ -10,7 +10,8 @@ export function isTopicFilter(filter: string): boolean {
 export function matchesTopic(filter: string, topic: string): boolean {
   // A filter that starts with a wildcard does not match a topic that starts with `$` [MQTT-4.7.2-1].
   if (topic.startsWith("$") && !filter.startsWith("$")) return false;
-  const [wanted, levels] = [filter.split("/"), topic.split("/")];
+  const wanted = filter.split("/");
+  const levels = topic.split("/");
   for (const [nth, level] of wanted.entries()) {
     if (level === "#") return true;
     if (nth >= levels.length || (level !== "+" && level !== levels[nth])) return false;

@@ -32,7 +32,8 @@ const PRUNE_MS = 600_000;
 
 /** Keeps the logs of this box's containers in `KEPT_LOGS`. Returns a function that lists what keeps it from that. */
 export function keepLogs({ scope, clock }: Pick<Context, "scope" | "clock">): () => readonly string[] {
-  let [problems, prunedMs]: [readonly string[], number] = [[], -Infinity];
+  let problems: readonly string[] = [];
+  let prunedMs = -Infinity;
   let isWatching = false;
   const prune = async (): Promise<void> => {
     const { blocks, bsize } = await statfs(KEPT_LOGS);
@@ -70,7 +71,8 @@ export function keepLogs({ scope, clock }: Pick<Context, "scope" | "clock">): ()
  * of the largest file that a container has just written to.
  */
 export function linkLogs(from: string, to: string): { hasLinked: boolean; largestBytes: number } {
-  let [hasLinked, largestBytes] = [false, 0];
+  let hasLinked = false;
+  let largestBytes = 0;
   for (const path of listFiles(from, 3)) {
     const [directory = "", container, name = ""] = path.split("/").slice(-3);
     const [namespace = "", pod] = directory.split("_");

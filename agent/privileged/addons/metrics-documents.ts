@@ -1,6 +1,7 @@
 /** The documents that describe the resource metrics API. An API server merges them into its own, and logs errors if one is missing. */
 
-const [group, version] = ["metrics.k8s.io", "v1beta1"];
+const group = "metrics.k8s.io";
+const version = "v1beta1";
 export const GROUP = `${group}/${version}`;
 export const KINDS = { nodes: "NodeMetrics", pods: "PodMetrics" } as const;
 

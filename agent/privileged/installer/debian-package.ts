@@ -8,7 +8,8 @@ import type { Installed, InstalledRelease } from "../../protocol/artifacts/artif
 
 const LIMITS = { timeout: 30_000, maxBuffer: 16 * 1024 * 1024 };
 // biome-ignore lint/suspicious/noTemplateCurlyInString: this is dpkg's syntax
-const [FIELDS, STATE] = ["${Package} ${Version}", "${db:Status-Status}"];
+const FIELDS = "${Package} ${Version}";
+const STATE = "${db:Status-Status}";
 
 /**
  * Returns the package that is named like the artifact, or else its first one. `directory` has the artifact's files. Packages that dpkg has

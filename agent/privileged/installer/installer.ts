@@ -175,7 +175,8 @@ export class Installer {
       if (signal.aborted && outcome.kind !== "done") break;
       const next = advance(this.#current(), outcome);
       if (outcome.kind !== "done") {
-        const [{ name, version }, { kind, reason }] = [manifest, outcome];
+        const { name, version } = manifest;
+        const { kind, reason } = outcome;
         const fields = { name, version, step, outcome: kind, reason, next: next.step };
         logger.log("warn", "An installation step did not succeed.", fields);
       }

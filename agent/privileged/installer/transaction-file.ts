@@ -42,7 +42,8 @@ export function reserveSpace(directory: Directory): Promise<void> {
 }
 
 /** Directory names for the installer's copy (`trivet-firmware.service` uses this name too) and for the program's built-in hooks. */
-export const [PROGRAM_COPY, SHIPPED_HOOKS] = ["program", "firmware-hooks"];
+export const PROGRAM_COPY = "program";
+export const SHIPPED_HOOKS = "firmware-hooks";
 
 /**
  * Durably copies the installer, its built-in hooks and the Node that runs it from the directory `program`. systemd runs the copy during an

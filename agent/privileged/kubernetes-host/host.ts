@@ -226,8 +226,12 @@ const SEARCHES_MAX = 16;
 export function createHostServer(host: Host): { server: Server; isBusy: () => boolean } {
   // Use separate locks, so that a long image import or volume deletion does not delay `apply`, which updates the routes.
   const newLock = () => new Semaphore(1);
-  const [box, images, logs] = [newLock(), newLock(), newLock()];
-  const [volumes, backups, restores] = [newLock(), newLock(), newLock()];
+  const box = newLock();
+  const images = newLock();
+  const logs = newLock();
+  const volumes = newLock();
+  const backups = newLock();
+  const restores = newLock();
   const staging = new Staging();
   const searches = new Budget({ requestsMax: SEARCHES_MAX, bytesMax: 0 });
   type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;

@@ -45,7 +45,8 @@ export async function listKeptFiles(directory: string): Promise<readonly KeptFil
   const names = await unlessMissing(readdir(directory));
   const files: KeptFile[] = [];
   for (const name of names ?? []) {
-    const [path, [container = "", pod = ""]] = [join(directory, name), name.split("_")];
+    const path = join(directory, name);
+    const [container = "", pod = ""] = name.split("_");
     const found = await unlessMissing(stat(path));
     if (found?.isFile())
       files.push({
@@ -66,7 +67,8 @@ export async function listKeptFiles(directory: string): Promise<readonly KeptFil
  * directory. Rejects as `grep` does.
  */
 export async function searchKeptLogs(directory: string, query: LogQuery): Promise<FoundLines | null> {
-  const [search, signal] = [new LogSearch(query), AbortSignal.timeout(SEARCH_MS)];
+  const search = new LogSearch(query);
+  const signal = AbortSignal.timeout(SEARCH_MS);
   const files = await listKeptFiles(directory);
   for (const file of files?.toReversed() ?? []) {
     if (file.modifiedMs + SLACK_MS <= search.floorMs) break;
@@ -95,12 +97,9 @@ async function* readBackwards(path: string): AsyncGenerator<readonly string[]> {
   const { size, blocks } = await file.stat();
   // The start of a very large file has been given back to the file system.
   const floor = Math.max(0, size - Math.max(BLOCK_BYTES * blocks, KEPT_FILE_BYTES_MAX));
-  for (
-    let [end, bytes] = [size, CHUNK_BYTES.first];
-    end > floor;
-    bytes = Math.min(2 * bytes, CHUNK_BYTES.max)
-  ) {
-    const [start, buffer] = [Math.max(0, end - bytes), Buffer.allocUnsafe(bytes)];
+  for (let end = size, bytes = CHUNK_BYTES.first; end > floor; bytes = Math.min(2 * bytes, CHUNK_BYTES.max)) {
+    const start = Math.max(0, end - bytes);
+    const buffer = Buffer.allocUnsafe(bytes);
     const chunk = buffer.subarray(0, (await file.read(buffer, 0, end - start, start)).bytesRead);
     // The start of the chunk belongs to a line that the next one has in full.
     const skipped = start === 0 ? 0 : chunk.subarray(0, -1).indexOf("\n") + 1;

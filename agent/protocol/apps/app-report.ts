@@ -10,7 +10,8 @@ import { idOfKey, openJson, signJson } from "../keys/signature.ts";
 import { TIME } from "../tunnel/grant.ts";
 import { APP_NAME } from "./catalog.ts";
 
-export const [REASON_LENGTH_MAX, EVIDENCE_LENGTH_MAX] = [300, 4_000];
+export const REASON_LENGTH_MAX = 300;
+export const EVIDENCE_LENGTH_MAX = 4_000;
 /** Worst first. */
 export const APP_STATES = ["failed", "unhealthy", "waiting", "installing", "ready", "absent"] as const;
 

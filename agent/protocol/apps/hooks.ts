@@ -40,17 +40,21 @@ export function isDeletedAfterSuccess(hook: Manifest): boolean {
 
 /** A pod should find what it refers to when it starts, or it may start with the previous release's configuration. */
 const FIRST_KINDS = [
-  ...[
-    "PriorityClass",
-    "NetworkPolicy",
-    "ResourceQuota",
-    "LimitRange",
-    "ServiceAccount",
-    "Secret",
-    "ConfigMap",
-  ],
-  ...["StorageClass", "PersistentVolume", "PersistentVolumeClaim"],
-  ...["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding", "Service"],
+  "PriorityClass",
+  "NetworkPolicy",
+  "ResourceQuota",
+  "LimitRange",
+  "ServiceAccount",
+  "Secret",
+  "ConfigMap",
+  "StorageClass",
+  "PersistentVolume",
+  "PersistentVolumeClaim",
+  "ClusterRole",
+  "ClusterRoleBinding",
+  "Role",
+  "RoleBinding",
+  "Service",
 ];
 
 /** Compares two objects by the order in which they are applied. */

@@ -21,8 +21,11 @@ import type { Manifest } from "./manifest.ts";
 /** A site keeps a release as one object in its store, so that any box can roll back to it without the uplink. */
 const RELEASE_BYTES_MAX = OBJECT_BODY_BYTES_MAX;
 const PLAIN_BYTES_MAX = 16 * 1024 * 1024;
-const [OBJECTS_MAX, IMAGES_MAX, BLOBS_MAX] = [1_000, 50, 130];
-const [LISTS_MAX, COLUMNS_MAX] = [100, 200];
+const OBJECTS_MAX = 1_000;
+const IMAGES_MAX = 50;
+const BLOBS_MAX = 130;
+const LISTS_MAX = 100;
+const COLUMNS_MAX = 200;
 /** The size of a table's rows as JSON. A site switches to them in one write. */
 export const ROWS_BYTES_MAX = 32 * 1024 * 1024;
 

@@ -79,7 +79,8 @@ export async function checkArtifact(
   const keyId = isKept(manifestBytes, kept)
     ? "kept"
     : verifySigned("artifact", manifestBytes, signatures, keys);
-  const [{ compatible }, names] = [manifest, await boardNames()];
+  const { compatible } = manifest;
+  const names = await boardNames();
   if (compatible.length === 0 || compatible.some((name) => names.includes(name))) return keyId;
   throw new TrivetError(
     "refused",

@@ -133,12 +133,17 @@ async function send(
 
 async function logIn(access: RepositoryAccess, method: string, url: URL): Promise<Record<string, string>> {
   const { username, password, searchParams } = new URL(access.url);
-  const [user, secret] = [decodeURIComponent(username), decodeURIComponent(password)];
+  const user = decodeURIComponent(username);
+  const secret = decodeURIComponent(password);
   if (access.protocol === "rest")
     return { authorization: `Basic ${Buffer.from(`${user}:${secret}`).toString("base64")}` };
   const region = searchParams.get("region");
   const { headers } = await new AwsV4Signer({
-    ...{ method, url: url.href, service: "s3", accessKeyId: user, secretAccessKey: secret },
+    method,
+    url: url.href,
+    service: "s3",
+    accessKeyId: user,
+    secretAccessKey: secret,
     ...(region !== null && { region }),
   }).sign();
   return Object.fromEntries(headers);

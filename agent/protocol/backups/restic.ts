@@ -53,16 +53,21 @@ export async function runRestic(
   { directory, cwd, consume, signal }: ResticOptions,
 ): Promise<string> {
   signal.throwIfAborted();
-  const [temporary, authorities] = [join(directory, "temporary"), join(directory, "ca.crt")];
+  const temporary = join(directory, "temporary");
+  const authorities = join(directory, "ca.crt");
   await rm(temporary, { recursive: true, force: true });
   await mkdir(temporary, { recursive: true, mode: 0o700 });
   if (access.authorities !== null) await writeFile(authorities, access.authorities);
   const kibPerS = Math.floor((access.bytesPerS ?? 0) / 1024);
   const flags = [
-    ...[`--cache-dir=${join(directory, "cache")}`, "--cleanup-cache", "--quiet"],
+    `--cache-dir=${join(directory, "cache")}`,
+    "--cleanup-cache",
+    "--quiet",
     // Small packs lose little when the link breaks, and need little memory.
-    ...["--pack-size=4", `--option=${access.protocol}.connections=2`],
-    ...[`--limit-upload=${kibPerS}`, `--limit-download=${kibPerS}`],
+    "--pack-size=4",
+    `--option=${access.protocol}.connections=2`,
+    `--limit-upload=${kibPerS}`,
+    `--limit-download=${kibPerS}`,
     ...(access.authorities === null ? [] : [`--cacert=${authorities}`]),
     ...(READING.includes(args[0] ?? "") ? ["--no-lock"] : []),
   ];
@@ -73,7 +78,8 @@ export async function runRestic(
     child.kill("SIGINT");
     setTimeout(() => child.kill("SIGKILL"), STOP_MS).unref();
   };
-  let [output, errors] = ["", ""];
+  let output = "";
+  let errors = "";
   const collect = async (printed: PassThrough): Promise<void> => {
     for await (const piece of printed.setEncoding("utf8"))
       if (output.length < OUTPUT_BYTES_MAX) output += piece;

@@ -82,7 +82,9 @@ export async function startRequest(
   const options = urlToHttpOptions(url);
   const socket = await connectToBroker({ ...route, broker: url.origin, certificate: null }, signal);
   return request({
-    ...{ ...options, method, signal },
+    ...options,
+    method,
+    signal,
     // The socket already has TLS if the URL asks for it.
     protocol: "http:",
     createConnection: () => socket,

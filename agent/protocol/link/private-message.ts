@@ -195,7 +195,8 @@ export async function sealBatch(channel: Channel, batch: Batch): Promise<Buffer 
 
 /** Returns null if the packet is malformed, is not signed by the other end, or is not encrypted for this one. */
 export function openBatch({ fleet, site, own, other }: Channel, packet: Buffer): Batch | null {
-  const [signature, body] = [packet.subarray(0, SIGNATURE_BYTES), packet.subarray(SIGNATURE_BYTES)];
+  const signature = packet.subarray(0, SIGNATURE_BYTES);
+  const body = packet.subarray(SIGNATURE_BYTES);
   if (!isSignedBy(other, signature, "data", [body])) return null;
   const compressed = decryptWith(own, ["data", fleet, site], body);
   try {
@@ -223,7 +224,8 @@ export function openReceipt(
   packet: Uint8Array,
   sealed: Uint8Array,
 ): Receipt | null {
-  const [signature, body] = [sealed.subarray(0, SIGNATURE_BYTES), sealed.subarray(SIGNATURE_BYTES)];
+  const signature = sealed.subarray(0, SIGNATURE_BYTES);
+  const body = sealed.subarray(SIGNATURE_BYTES);
   if (!isSignedBy(other, signature, "receipt", [sha256(packet), body])) return null;
   if (body.length === 0) return STORED;
   const plain = decryptWith(own, ["receipt", fleet, site], body);

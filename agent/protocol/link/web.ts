@@ -12,7 +12,8 @@ import { type BrokerAccess, startRequest } from "./broker-stream.ts";
 const REDIRECTS_MAX = 5;
 const TOKEN_BYTES_MAX = 64 * 1024;
 /** A response has stalled if fewer than `PROGRESS_BYTES` of its body arrive within `STALL_MS`. */
-export const [PROGRESS_BYTES, STALL_MS] = [1_024, 90_000];
+export const PROGRESS_BYTES = 1_024;
+export const STALL_MS = 90_000;
 
 export interface WebOptions {
   /** The connection to the fleet's broker. Requests use its proxy, and also trust its CA. Null without a fleet. */
@@ -63,7 +64,7 @@ export async function sendRequest(
   const route = routeOf(web.access);
   const first = new URL(url);
   const login = web.login ?? findSiteLogin(first, web.access) ?? new Login(null);
-  for (let [target, tries] = [first, 0]; tries <= REDIRECTS_MAX; tries++) {
+  for (let target = first, tries = 0; tries <= REDIRECTS_MAX; tries++) {
     if (!/^https?:$/.test(target.protocol)) throw new Error("the server redirects to another protocol");
     // A registry may redirect to a storage service, which must not get the login.
     const isFirst = target.origin === first.origin;

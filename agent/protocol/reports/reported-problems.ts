@@ -7,7 +7,10 @@ import { kindOf, type Problem, recognize, worstFirst, worstSeverity } from "../.
 export type ReportedProblem = Omit<Problem, "remedy">;
 
 /** A report must fit into one message, and may be sent over a metered link. */
-const [PROBLEMS_MAX, SUBJECT_LENGTH_MAX, TEXT_LENGTH_MAX, DIGEST_LENGTH_MAX] = [30, 200, 600, 64];
+const PROBLEMS_MAX = 30;
+const SUBJECT_LENGTH_MAX = 200;
+const TEXT_LENGTH_MAX = 600;
+const DIGEST_LENGTH_MAX = 64;
 
 /** Prepares the site's problems for its report. The result is the same on every node, and changes only when a problem does. */
 export function reportProblems(problems: readonly Problem[]): readonly ReportedProblem[] {

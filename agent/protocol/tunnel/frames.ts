@@ -110,7 +110,8 @@ const LENGTH_BYTES = 2;
 
 /** Writes `message` after its length. Throws if it exceeds 64 KiB. */
 export function writeMessage<T>(socket: Socket, codec: Codec<T>, message: T): void {
-  const [length, body] = [Buffer.alloc(LENGTH_BYTES), codec.encode(message)];
+  const length = Buffer.alloc(LENGTH_BYTES);
+  const body = codec.encode(message);
   length.writeUInt16BE(body.length);
   socket.write(Buffer.concat([length, body]));
 }

@@ -56,7 +56,8 @@ export async function serve(
 }
 
 async function* toJson(files: AsyncIterable<StoredFile>, untilMs: number): AsyncGenerator<string> {
-  let [text, separator] = ["[", ""];
+  let text = "[";
+  let separator = "";
   for await (const file of files) {
     if (file.arrivedMs > untilMs) continue;
     text += separator + JSON.stringify(file);
@@ -72,7 +73,8 @@ async function sendFile(path: string, { method, headers }: IncomingMessage, resp
   const { size } = (await unlessMissing(stat(path))) ?? {};
   if (size === undefined) throw new Refusal(404, "Not Found");
   const [isRange, first = 0, last] = /^bytes=(\d+)-(\d+)?$/.exec(headers.range ?? "") ?? [];
-  const [start, end] = [Number(first), Math.min(Number(last ?? size), size - 1)];
+  const start = Number(first);
+  const end = Math.min(Number(last ?? size), size - 1);
   if (start > end && size > 0) throw new Refusal(416, "Range Not Satisfiable");
   const isPartial = isRange !== undefined && size > 0;
   response.writeHead(isPartial ? 206 : 200, {

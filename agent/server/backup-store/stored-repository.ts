@@ -10,7 +10,8 @@ export const INCOMING = ".incoming";
 /** A smaller file counts as this size, so that the quota also limits the number of files. */
 const CHARGE_BYTES_MIN = 64 * 1024;
 /** restic reads a whole file into memory. Packs and indexes have some megabytes, and the others a few hundred bytes. */
-const [LARGE_FILE_BYTES_MAX, SMALL_FILE_BYTES_MAX] = [128 * 1024 * 1024, 256 * 1024];
+const LARGE_FILE_BYTES_MAX = 128 * 1024 * 1024;
+const SMALL_FILE_BYTES_MAX = 256 * 1024;
 /** Encryption adds this much to every file. restic 0.14 crashes on a shorter one. */
 const FILE_BYTES_MIN = 32;
 /** The sites must leave this much of the disk, or a tenth of a small one, for the broker and for pruning. */
@@ -109,7 +110,8 @@ export class StoredRepository {
     if (upload.bytes > (isLarge ? LARGE_FILE_BYTES_MAX : SMALL_FILE_BYTES_MAX))
       throw new Refusal(413, "File Too Large");
     if (upload.bytes < FILE_BYTES_MIN) throw new Refusal(400, "File Too Small");
-    const [charge, incoming] = [chargeFor(upload.bytes), join(this.#root, INCOMING, randomUUID())];
+    const charge = chargeFor(upload.bytes);
+    const incoming = join(this.#root, INCOMING, randomUUID());
     const isDated = upload.quotaBytes !== null || file.type === "locks" || file.type === "snapshots";
     this.#incomingBytes += charge;
     try {

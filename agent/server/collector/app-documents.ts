@@ -21,7 +21,8 @@ export class AppDocuments {
   get all(): ReadonlyMap<string, AppDocument> {
     const catalog = this.#catalog;
     if (catalog === null) return new Map();
-    const [{ fleet }, artifactKeys] = [catalog, this.#artifactKeys];
+    const { fleet } = catalog;
+    const artifactKeys = this.#artifactKeys;
     const documents = [...this.#messages].flatMap(([app, bytes]) => {
       const entry = entryOf(catalog, app);
       const document =

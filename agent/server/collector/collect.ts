@@ -22,7 +22,8 @@ import { DEFAULT_ADDRESS, serveWeb } from "./web-server.ts";
 const RECONNECT_MS = 2_000;
 /** How often to check whether sites have been enrolled or rekeyed. */
 const RELOAD_MS = 5_000;
-const [MIB, QUOTA_MIB] = [1024 * 1024, 500];
+const MIB = 1024 * 1024;
+const QUOTA_MIB = 500;
 
 export const QUOTA_FLAG: FlagSpec = {
   name: "site-quota",
@@ -43,7 +44,8 @@ export function readInto(args: ParsedArguments): string | undefined {
 
 /** Runs `trivet fleet collect` until it is killed. It reconnects if the broker fails, or if `fleet.json` changes. */
 export async function collect(args: ParsedArguments): Promise<void> {
-  const [key, isOwn] = [COLLECTOR_KEY.read(args), parsePart(args.text("part") ?? "1/1")];
+  const key = COLLECTOR_KEY.read(args);
+  const isOwn = parsePart(args.text("part") ?? "1/1");
   const { fleet: name } = knownFleet();
   const bytesPerDay = MIB * readAmount(args, QUOTA_FLAG, { usual: QUOTA_MIB, min: 1 });
   const messageDays = readAmount(args, MESSAGE_DAYS_FLAG, MESSAGE_DAYS);

@@ -31,7 +31,8 @@ import type { SiteShare } from "./site-share.ts";
 /** The maximum total size of the packets queued for the database. Further packets are dropped, and their sites resend them. */
 const QUEUED_BYTES_MAX = 64 * 1024 * 1024;
 /** The limits of one transaction: its sites, and the size of their messages or reports. */
-const [SITES_AT_ONCE, BYTES_AT_ONCE] = [250, 1024 * 1024];
+const SITES_AT_ONCE = 250;
+const BYTES_AT_ONCE = 1024 * 1024;
 const CANNOT_WRITE = "Cannot write to the database. The sites keep their messages, and will send them again.";
 const RETRY_MS = 1_000;
 /** How often an idle collector checks its database. */
@@ -341,7 +342,8 @@ export class Collector {
     } catch (reason) {
       // One bad batch can make the database refuse the whole transaction. Find it, so that the other sites are not blocked.
       const isRefused = isTrivetError(reason, "sql-error", "value-refused") || reason instanceof RangeError;
-      const [culprit, spentMs] = [isRefused ? all[0]?.site : undefined, wastedMs + clock.nowMs() - startMs];
+      const culprit = isRefused ? all[0]?.site : undefined;
+      const spentMs = wastedMs + clock.nowMs() - startMs;
       if (isRefused && all.length > 1) {
         await this.#store(all.slice(0, all.length / 2), spentMs);
         await this.#store(all.slice(all.length / 2), spentMs);

@@ -19,7 +19,9 @@ import { readInto } from "./collect.ts";
  * own, and a fleet directory of its own with only its key and its password.
  */
 const NAME = "trivet-collector";
-const [CONFIG, STATE, UNITS] = [`/etc/${NAME}`, `/var/lib/${NAME}`, "/etc/systemd/system"];
+const CONFIG = `/etc/${NAME}`;
+const STATE = `/var/lib/${NAME}`;
+const UNITS = "/etc/systemd/system";
 /** The package trivet-node installs it. */
 const NODE = "/usr/lib/trivet-node/node";
 const DATABASE = join(STATE, DEFAULT_FILE);

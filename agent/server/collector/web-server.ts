@@ -97,7 +97,8 @@ async function route(
   turns: Semaphore,
 ): Promise<void> {
   const { pathname, searchParams } = new URL(url, "http://localhost");
-  const [name, site] = [`${method} ${pathname}`, searchParams.get("site") ?? ""];
+  const name = `${method} ${pathname}`;
+  const site = searchParams.get("site") ?? "";
   const sendJson = async (read: () => Promise<unknown>): Promise<void> => {
     const body = await turns.run(async () => (response.destroyed ? {} : read()));
     response.setHeader("content-type", "application/json").end(JSON.stringify(body));

@@ -112,7 +112,8 @@ export class OfficeStore {
       const intake = new Intake({ transaction, now, refusals, isOverdue: () => clock.nowMs() >= endMs });
       const results: (() => Outcome)[] = [];
       for (const { site, keys, batch } of batches) {
-        const [stream, startMs] = [locked.get(site), clock.nowMs()];
+        const stream = locked.get(site);
+        const startMs = clock.nowMs();
         invariant(stream !== undefined, "a site's row has vanished");
         const answer = results.length === 0 || startMs < endMs ? await intake.add(stream, keys, batch) : null;
         const ms = clock.nowMs() - startMs;

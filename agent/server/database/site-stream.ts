@@ -207,7 +207,8 @@ export class SiteStream {
     const toCells = (stream: SiteStream): Cells => {
       const { site, batches, backlog, receivedAt, created, keys } = stream;
       const ifChanged = (field: "timelines" | "tables", value: unknown): string | null => {
-        const [text, content] = [JSON.stringify(value), stream.#stored[field]];
+        const text = JSON.stringify(value);
+        const content = stream.#stored[field];
         if (text === content) return null;
         versions.push({ site, name: `trivet_stream.${field}` satisfies SiteValue, content });
         return text;
@@ -234,7 +235,8 @@ export class SiteStream {
   async rollBack(transaction: Transaction, time: string): Promise<void> {
     const read = async (field: "timelines" | "tables"): Promise<string> =>
       (await readValueAt(transaction, this.site, `trivet_stream.${field}`, time)) ?? this.#stored[field];
-    const [timelines, tables] = [await read("timelines"), await read("tables")];
+    const timelines = await read("timelines");
+    const tables = await read("tables");
     await transaction.queryEach(
       (v) => `UPDATE trivet_stream SET (timelines, tables) = (c1, c2) FROM ${v} WHERE site = c0`,
       ["text", "text", "text"],
@@ -311,18 +313,26 @@ export class SiteStream {
     const known = this.#tables.find((each) => each.table === table);
     if (known) return known;
     const state: TableState = {
-      ...{ table, timeline: null, isStale: true, restoredAt: null, hasNewKey: false, followed: null },
-      ...{ schema: NO_SCHEMA, doubts: [], question: null, moves: [], indexed: null, isAmbiguous: false },
-      ...{
-        snapshot: null,
-        firstReset: null,
-        sinceReset: null,
-        failures: 0,
-        check: null,
-        verified: null,
-        problem: null,
-        bookmark: null,
-      },
+      table,
+      timeline: null,
+      isStale: true,
+      restoredAt: null,
+      hasNewKey: false,
+      followed: null,
+      schema: NO_SCHEMA,
+      doubts: [],
+      question: null,
+      moves: [],
+      indexed: null,
+      isAmbiguous: false,
+      snapshot: null,
+      firstReset: null,
+      sinceReset: null,
+      failures: 0,
+      check: null,
+      verified: null,
+      problem: null,
+      bookmark: null,
     };
     this.#tables = [...this.#tables, state].slice(-TABLES_MAX);
     this.#relations = null;

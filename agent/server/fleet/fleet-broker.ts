@@ -29,7 +29,8 @@ const ECHO_MS = 30_000;
 /** An extra wait after subscribing, because a clustered broker may deliver retained messages slightly late. */
 const RETAINED_MS = 200;
 /** Sites stagger their responses to a poll at this rate. Slow sites then get at least `RESPONSE_MS` more to respond. */
-const [RESPONSES_PER_SECOND, RESPONSE_MS] = [1_000, 3_000];
+const RESPONSES_PER_SECOND = 1_000;
+const RESPONSE_MS = 3_000;
 const POLL_MS = 100;
 /** MQTT 3.1.1 does not tell a client why it was disconnected. */
 const WHY_CLOSED =

@@ -58,7 +58,8 @@ interface EnrolledSite {
 
 export const FLEET_FILE = "fleet.json";
 const LOCK_FILE = ".fleet.lock";
-const [LOCK_TIMEOUT_MS, LOCK_RETRY_MS] = [300_000, 50];
+const LOCK_TIMEOUT_MS = 300_000;
+const LOCK_RETRY_MS = 50;
 
 export function readFleet(): Fleet | null {
   if (!existsSync(FLEET_FILE)) return null;

@@ -16,7 +16,8 @@ import type { Copy, Signed } from "./published.ts";
 /** A site that gets a document in the usual way has reported that within this time. */
 const GRACE_MS = 20_000;
 /** The wait between two attempts for one site doubles up to the second value, because its link may be metered. */
-const [AGAIN_MS, AGAIN_MS_MAX] = [120_000, 6 * 3_600_000];
+const AGAIN_MS = 120_000;
+const AGAIN_MS_MAX = 6 * 3_600_000;
 /** One round serves this many sites, so that a broker that has lost everything is not flooded when it returns. */
 const SITES_AT_ONCE = 100;
 const ROUND_MS = 5_000;
@@ -90,7 +91,8 @@ export class Resender {
     owners.set(published.revocations, null);
     const copies = new Map([...owners.keys()].map((copy) => [copy.topic, copy]));
     const take = (copy: Copy<unknown>, received: Buffer | null): void => {
-      const [before, site = null] = [copy.newest, owners.get(copy)];
+      const before = copy.newest;
+      const site = owners.get(copy) ?? null;
       try {
         const newest = copy.update(received);
         if (received && newest?.bytes.equals(received) && !copy.readFile()?.equals(received))
@@ -158,7 +160,8 @@ export class Resender {
     { content: { version }, digest }: Signed<FleetDocument>,
   ): boolean {
     const find = (wanted: ProblemId) => problems.find(({ id, subject }) => id === wanted && subject === name);
-    const [has, refusal] = [Number(seen[name]), find("a-document-is-refused")];
+    const has = Number(seen[name]);
+    const refusal = find("a-document-is-refused");
     // The site may have a newer document from another desk. But a version does not count if its key has been revoked.
     if (has > version && trusts.includes(this.#keyId ?? "") && !find("a-signing-key-is-revoked"))
       return false;

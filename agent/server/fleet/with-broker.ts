@@ -120,7 +120,8 @@ function isProxyUrl(text: string): boolean {
 }
 
 function readCertificate(chainPath: string, keyPath: string): BrokerAccess["certificate"] {
-  const [chain, key] = [readTextFile(chainPath), readTextFile(keyPath)];
+  const chain = readTextFile(chainPath);
+  const key = readTextFile(keyPath);
   try {
     const certificate = new X509Certificate(chain);
     if (!certificate.checkPrivateKey(createPrivateKey(key)))

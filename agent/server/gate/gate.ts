@@ -18,7 +18,8 @@ const STRANGERS = { countMax: 700, timeoutMs: 30_000 };
 /** This stays below the number of connections that Mosquitto's socket can queue. */
 const LOGINS_AT_ONCE = 32;
 /** Return codes of CONNACK (MQTT 3.1.1, 3.2.2.3). */
-const [UNSUPPORTED_VERSION, NOT_AUTHORIZED] = [1, 5];
+const UNSUPPORTED_VERSION = 1;
+const NOT_AUTHORIZED = 5;
 
 interface GateOptions extends Pick<Context, "clock" | "logger"> {
   readonly tls: SecureContext;
@@ -60,7 +61,8 @@ export class Gate {
       deadline.cancel();
       this.#strangers.delete(client);
     };
-    let [relay, user]: [Relay | null, string | undefined] = [null, undefined];
+    let relay: Relay | null = null;
+    let user: string | undefined;
     try {
       for await (const packet of readPackets(client)) {
         if (relay !== null) await relay.send(packet);
@@ -116,7 +118,8 @@ async function* readPackets(client: Socket): AsyncGenerator<Packet> {
   const packets: Packet[] = [];
   const reader = parser();
   reader.on("packet", (packet) => packets.push(packet));
-  let [guard, isFirst] = [new FrameGuard(CONNECT_BYTES_MAX), true];
+  let guard = new FrameGuard(CONNECT_BYTES_MAX);
+  let isFirst = true;
   for await (const chunk of client.iterator({ destroyOnReturn: false })) {
     for (let bytes = guard.join(chunk); bytes.length > 0;) {
       const taken = guard.take(bytes, guard.isBetweenPackets ? 1 : 0);

@@ -16,7 +16,8 @@ import { WebRights } from "./rights.ts";
  * logins for nginx.
  */
 
-const [SOCKET, DATABASE] = ["mosquitto.sock", "mosquitto.db"];
+const SOCKET = "mosquitto.sock";
+const DATABASE = "mosquitto.db";
 const UNUSABLE = `${DATABASE}.unusable`;
 
 interface Config {

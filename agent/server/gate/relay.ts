@@ -36,7 +36,9 @@ const FLEET_ROOT = /^trivet\/1\/fleet\/(?:[^/]+\/site\/)?/;
 const FRAMES = { burst: 500, intervalMs: 11, unreadBytesMax: 1024 * 1024 };
 /** How long a client may take to read its last packets after the broker has closed the connection. */
 const LINGER_MS = 5_000;
-const [CONNACK, RETAINED_PUBLISH, SUBACK] = [0x20, 0x31, 0x90];
+const CONNACK = 0x20;
+const RETAINED_PUBLISH = 0x31;
+const SUBACK = 0x90;
 
 interface User {
   /** The connection ends with its first packet after this Unix time. */
@@ -105,7 +107,8 @@ export class Relay {
 
   /** Resolves when the client may send its next packet. Rejects if the connection must end. */
   async send(packet: Packet): Promise<void> {
-    const [account, { signal }] = [this.#account, this.#scope];
+    const account = this.#account;
+    const { signal } = this.#scope;
     if (account === null || this.#isExpired) throw new Error("the login has expired");
     const topic = packet.cmd === "publish" ? packet.topic : "";
     const isAppReport = APP_REPORT.topic.test(topic);
@@ -167,7 +170,8 @@ export class Relay {
   }
 
   #deliver(packet: Buffer): void {
-    const [client, account] = [this.#client, this.#account];
+    const client = this.#client;
+    const account = this.#account;
     if (this.#isExpired) throw new Error("the login has expired");
     if (account?.isOverflowing) throw new Error("the client does not read its messages");
     if (packet[0] === RETAINED_PUBLISH) account?.traffic.take(packet.length);

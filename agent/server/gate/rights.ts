@@ -51,7 +51,8 @@ export class WebRights {
     const { user, password } = loginOf(headers);
     const { account, expiresMs, app } = parseUser(user);
     if (expiresMs <= wallMs || !matches(password, this.#hashes.get(user))) return { status: 401 };
-    const [method, uri] = [`${headers["x-original-method"]}`, `${headers["x-original-uri"]}`];
+    const method = `${headers["x-original-method"]}`;
+    const uri = `${headers["x-original-uri"]}`;
     const isOperator = this.#operators.has(user);
     const isSite = app === null && !isOperator && !account.endsWith("@") && user !== "collector";
     const allowIf = (isAllowed: boolean): Verdict =>

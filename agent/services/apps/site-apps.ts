@@ -46,7 +46,8 @@ import { Downloads, type NodeApps, RELEASE_KIND, shortHash } from "./site/downlo
 import { countPods } from "./site/health.ts";
 import { TableController } from "./tables/table-controller.ts";
 
-const [TICK_MS, IDLE_MS] = [1_000, 60_000];
+const TICK_MS = 1_000;
+const IDLE_MS = 60_000;
 const SEALING_KEYS = "sealing-keys";
 
 export interface SiteAppsOptions extends Context {
@@ -168,7 +169,8 @@ export class SiteApps implements AppsLink {
   }
 
   get reports(): ReadonlyMap<string, Buffer> {
-    const [enrolment, catalog] = [this.#input?.enrolment, this.#catalog];
+    const enrolment = this.#input?.enrolment;
+    const catalog = this.#catalog;
     if (!enrolment || !catalog) return new Map();
     const keys = [
       enrolment.identity,
@@ -212,7 +214,12 @@ export class SiteApps implements AppsLink {
     return Promise.all(
       this.#present.map(
         async ([{ name, entry }, { state, wanted, running, reason = null, lastFailure = null }]) => ({
-          ...{ name, state, wanted, running, reason, lastFailure },
+          name,
+          state,
+          wanted,
+          running,
+          reason,
+          lastFailure,
           pods: client && !entry.tables ? await countPods(client, entry.namespace).catch(() => null) : null,
         }),
       ),
@@ -274,7 +281,8 @@ export class SiteApps implements AppsLink {
 
   async #refresh(): Promise<number> {
     const { settings, logger } = this.#options;
-    const [input, stored] = [this.#input, this.#mirror.all];
+    const input = this.#input;
+    const stored = this.#mirror.all;
     if (input === null || stored === null) return IDLE_MS;
     const { enrolment, documents } = input;
     const { keys } = await readTrust(settings.artifactKeys, logger, documents.fleet?.successions?.artifact);
@@ -288,7 +296,8 @@ export class SiteApps implements AppsLink {
       ...(enrolment.sealingKeys ?? []),
     ];
     this.#apps = Object.entries(this.#catalog?.apps ?? {}).map(([name, entry]) => {
-      const [bytes, state] = [stored.get(`document.${name}`), parseState(stored.get(`state.${name}`))];
+      const bytes = stored.get(`document.${name}`);
+      const state = parseState(stored.get(`state.${name}`));
       const document: AppDocument | undefined = bytes && parseAppDocument(bytes);
       const target = document && targetOf(document, enrolment.site);
       const seen = bytes
@@ -356,7 +365,9 @@ export class SiteApps implements AppsLink {
 
   /** Returns true if the message should replace the stored one, and false if the site has it already. Throws if it is refused. */
   #admit(name: string, offered: Buffer, stored: Uint8Array | undefined, { enrolment }: AppsInput): boolean {
-    const [{ fleet }, artifactKeys, catalog] = [enrolment, this.#artifactKeys, this.#catalog];
+    const { fleet } = enrolment;
+    const artifactKeys = this.#artifactKeys;
+    const catalog = this.#catalog;
     if (name === SEALING_KEYS) {
       const hasCurrent = (keys: readonly KeyObject[]) =>
         keys.some((key) => formatKeyLine(key) === catalog?.sealingKey);

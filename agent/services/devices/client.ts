@@ -21,7 +21,8 @@ const GRACE_S = 60;
 /** The most QoS 2 messages that a client may leave unreleased. */
 const RECEIVED_MAX = 1_024;
 /** For the rate limit, a read through the leader counts as one more packet, and each filter of a SUBSCRIBE as a part of one. */
-const [READ_COST, FILTER_COST] = [1, 0.1];
+const READ_COST = 1;
+const FILTER_COST = 0.1;
 
 export interface ClientContext extends SessionContext, SubscriberContext {
   readonly shared: SharedSubscriptions;
@@ -125,7 +126,8 @@ export class Client {
   }
 
   async #connect(packet: Packet<"connect">): Promise<void> {
-    const [{ connection }, { authorize, admit, onOpened }] = [this, this.#options];
+    const { connection } = this;
+    const { authorize, admit, onOpened } = this.#options;
     const { isClean, keepAliveS, properties } = packet;
     const {
       sessionExpiryS: wantedS = 0,
@@ -159,7 +161,11 @@ export class Client {
     this.grant = grant;
     this.willDelayMs = will && 1_000 * delayS;
     const session = await Session.open(this.#context, {
-      ...{ name, account: grant.account, isClean, expiryMs: 1_000 * expiryS, will: will ?? undefined },
+      name,
+      account: grant.account,
+      isClean,
+      expiryMs: 1_000 * expiryS,
+      will: will ?? undefined,
       // A tiny packet can cause a large session state to be rewritten, so charge those bytes to the client's rate limit.
       onProgress: (stateBytes) => {
         connection.charge(stateBytes / BYTES_PER_PACKET);
@@ -191,7 +197,8 @@ export class Client {
         ...(packet.clientId === "" && { assignedClientIdentifier: clientId }),
       },
     });
-    const [{ quotas }, { account, token }] = [this.#context, grant];
+    const { quotas } = this.#context;
+    const { account, token } = grant;
     connection.accept(
       keepAliveS,
       (stage) => quotas.turns(account, stage),
@@ -233,7 +240,8 @@ export class Client {
   }
 
   #publish(packet: Packet<"publish">, accepted: Accepted): void {
-    const [{ topic, qos, isRetained, id }, { session }] = [packet, accepted];
+    const { topic, qos, isRetained, id } = packet;
+    const { session } = accepted;
     const isTransient = qos === 0 && !isRetained;
     const message = this.#toMessage(packet, isTransient);
     const acknowledge = (reasonCode: number) => (): void =>
@@ -276,7 +284,8 @@ export class Client {
 
   /** Handles SUBSCRIBE packets with one read and one write, because some clients send thousands of them at once. */
   async #subscribe(packets: readonly Packet<"subscribe">[], accepted: Accepted): Promise<void> {
-    const [{ connection }, { session, subscriber }] = [this, accepted];
+    const { connection } = this;
+    const { session, subscriber } = accepted;
     connection.charge(packets.reduce((sum, { requests }) => sum + FILTER_COST * requests.length, READ_COST));
     // What the client has published before must be among the retained messages, even if it had QoS 0.
     await connection.until(() => !session.isStoring);
@@ -287,7 +296,8 @@ export class Client {
       const { filter, qos: wanted, isNoLocal, keepsRetain, retainHandling } = request;
       const refuse = (code: number): number => (connection.version === 5 ? code : REASON.unspecified);
       if (!isWithinLimits(filter)) return refuse(REASON.badFilter);
-      const [qos, isNew] = [Math.min(wanted, 1), !session.subscriptions.has(filter)];
+      const qos = Math.min(wanted, 1);
+      const isNew = !session.subscriptions.has(filter);
       if (subscriber.subscribe({ filter, qos, isNoLocal, keepsRetain, id }, newest) !== null)
         return refuse(REASON.quotaExceeded);
       this.#hasNoLocal ||= isNoLocal;
@@ -322,9 +332,16 @@ export class Client {
     if (sharedFilterOf(filter) === null) return undefined;
     const { namespace, topics, account } = grant;
     const membership = this.#context.shared.join({
-      ...{ filter, namespace, topics, account, since, window },
-      ...{ session: session.name, expiryMs: session.expiryMs },
-      ...{ subscriber, outlet: this.connection },
+      filter,
+      namespace,
+      topics,
+      account,
+      since,
+      window,
+      session: session.name,
+      expiryMs: session.expiryMs,
+      subscriber,
+      outlet: this.connection,
     });
     this.#memberships.set(filter, membership);
     return membership.joined;

@@ -12,7 +12,8 @@ import { demand, LARGE_BYTES, type Message, MqttError, REASON, RETURN_CODES } fr
 import type { Pace, Stage } from "./quotas.ts";
 
 /** The time limit for sending CONNECT, and its size limit. */
-const [CONNECT_MS, CONNECT_BYTES_MAX] = [10_000, 16 * 1024];
+const CONNECT_MS = 10_000;
+const CONNECT_BYTES_MAX = 16 * 1024;
 /** How long a closing connection stays open, so that the client can read the last packet. */
 const CLOSE_MS = 1_000;
 /** The connection yields to other work, including Raft, after packets of this cost. */
@@ -176,7 +177,8 @@ export class Connection extends Outlet {
 
   /** Handles the next packet, or reads more input. Returns no promise if it is done, which is the usual case in a burst. */
   #next(handle: Handler): Promise<void> | undefined {
-    const [frame, turns] = [this.#frame(), this.#turns];
+    const frame = this.#frame();
+    const turns = this.#turns;
     if (frame === null) return this.#fill(this.#input.length + 1);
     const { size } = frame;
     if (size <= this.#input.length) return handle(this.#take(frame));
@@ -239,7 +241,8 @@ export class Connection extends Outlet {
 
   /** Lets other work run, and waits until the client is within its rate limit and has read most of its output. */
   async #breathe(): Promise<void> {
-    const [cost, { socket }] = [this.#cost, this.#options];
+    const cost = this.#cost;
+    const { socket } = this.#options;
     this.#cost = 0;
     this.changed();
     await this.spend(cost);
@@ -269,7 +272,8 @@ export class Connection extends Outlet {
   };
 
   #sendReason({ reason, message }: MqttError): void {
-    const [cmd, returnCode] = [this.#turns ? "disconnect" : "connack", RETURN_CODES[reason]] as const;
+    const cmd: "disconnect" | "connack" = this.#turns ? "disconnect" : "connack";
+    const returnCode = RETURN_CODES[reason];
     if (this.version < 5) {
       if (cmd === "connack" && returnCode) this.send({ cmd, sessionPresent: false, returnCode });
       return;

@@ -167,7 +167,13 @@ export class DeviceBroker implements Service {
       if (hasCome) for (const client of this.#clients) if (client.willDelayMs !== null) client.save();
     };
     const context = {
-      ...{ scope, stream, clock, nodeId, sentTopics, quotas: this.#quotas, forbidden: this.#forbidden },
+      scope,
+      stream,
+      clock,
+      nodeId,
+      sentTopics,
+      quotas: this.#quotas,
+      forbidden: this.#forbidden,
       writes: new WriteQueue(scope, stream),
       fanOut: new FanOut({ ...this.#options, scope }),
       boxes: new Boxes({ ...this.#options, scope, own, onChanged, onNews: this.#onNews.bind(this) }),

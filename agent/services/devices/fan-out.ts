@@ -6,7 +6,9 @@ import { isTrivetError } from "../../platform/trivet-error.ts";
 import { FilterTree } from "./filter-tree.ts";
 import { type Message, withDetails } from "./protocol.ts";
 
-const [WAIT_MS, RETRY_MS, IDLE_MS] = [60_000, 1_000, 3_600_000];
+const WAIT_MS = 60_000;
+const RETRY_MS = 1_000;
+const IDLE_MS = 3_600_000;
 
 export interface Receiver {
   /** Called with each new message that matches one of the receiver's filters. */

@@ -23,13 +23,15 @@ export class FilterTree<Value> {
 
   /** Returns the values of all filters that match `topic`, by the same rules as `matchesTopic`. */
   match(topic: string): ReadonlySet<Value> {
-    const [levels, found] = [topic.split("/"), new Set<Value>()];
+    const levels = topic.split("/");
+    const found = new Set<Value>();
     const take = (node: FilterTree<Value> | undefined): void => {
       if (node !== undefined) for (const value of node.#values ?? []) found.add(value);
     };
     const visit = (node: FilterTree<Value> | undefined, depth: number): void => {
       if (node === undefined) return;
-      const [level, children] = [levels[depth], node.#children];
+      const level = levels[depth];
+      const children = node.#children;
       const allowsWildcard = depth > 0 || !topic.startsWith("$");
       if (allowsWildcard) take(children?.get("#"));
       if (level === undefined) take(node);

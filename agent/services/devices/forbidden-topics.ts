@@ -3,7 +3,9 @@ import type { Context } from "../../platform/async/context.ts";
 import { SHOWN_MS } from "./quotas.ts";
 
 /** The problems are part of this node's presence, which must stay small. */
-const [TOPICS_MAX, TOPICS_PER_TOKEN_MAX, TOPIC_LENGTH_MAX] = [6, 3, 100];
+const TOPICS_MAX = 6;
+const TOPICS_PER_TOKEN_MAX = 3;
+const TOPIC_LENGTH_MAX = 100;
 
 interface Violation {
   /** The token's name. */

@@ -135,7 +135,8 @@ export class Group extends Outlet {
   }
 
   publish(message: Message, { packetId, qos }: Delivery): boolean {
-    const [work, [next]] = [{ message, packetId, sentMs: 0 }, this.#seats.values()];
+    const work = { message, packetId, sentMs: 0 };
+    const [next] = this.#seats.values();
     this.#pace.charge(DEALING_COST);
     if (qos > 0) {
       this.#queue.push(work);
@@ -156,8 +157,12 @@ export class Group extends Outlet {
 
   async #open(name: string, { filter: shared, account, topics, since }: Join): Promise<void> {
     const session = await Session.open(this.#context, {
-      ...{ name, account, isClean: false, expiryMs: MOVING_MS },
-      ...{ onProgress: () => undefined, onFailed: () => this.close() },
+      name,
+      account,
+      isClean: false,
+      expiryMs: MOVING_MS,
+      onProgress: () => undefined,
+      onFailed: () => this.close(),
     });
     this.scope.defer(() => {
       this.#updateKeepers(session);

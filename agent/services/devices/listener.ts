@@ -17,7 +17,8 @@ const STRANGERS = { brokerConnectionsMax: 2_000, brokerConnectionsPerAddressMax:
 /** The header of a masked ping or pong (RFC 6455, 5.2). */
 const CONTROL_HEADER_BYTES = 6;
 /** The first byte of a CONNECT packet and of a TLS handshake. A connection that starts with any other byte is treated as HTTP. */
-const [MQTT_BYTE, TLS_BYTE] = [0x10, 0x16];
+const MQTT_BYTE = 0x10;
+const TLS_BYTE = 0x16;
 const HANDSHAKE_MS = 10_000;
 /** TCP keep-alive detects dead clients that have turned off MQTT's own keep-alive. */
 const TCP_KEEPALIVE_MS = 300_000;

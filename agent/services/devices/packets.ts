@@ -105,7 +105,8 @@ const DISCONNECT_CODES = [0x00, 0x04, 0x80, 0x81, 0x82, 0x83, 0x90, 0x93, 0x94, 
 const ITEMS_MAX = 5_000;
 /** A NUL, other control characters, and Unicode's non-characters [MQTT-1.5.3-2]. */
 const FORBIDDEN = /[\p{Cc}\p{Noncharacter_Code_Point}]/u;
-const [CONNECT, PUBLISH] = [0x10, 0x30];
+const CONNECT = 0x10;
+const PUBLISH = 0x30;
 /** Mosquitto sets this bit in the protocol level of a bridge. */
 const BRIDGE = 0x80;
 
@@ -142,11 +143,13 @@ export class PacketParser {
       case 0x62:
         return { kind: "pubrel", id: fields.packetId(), ...this.#reason(fields, PUBREL_CODES) };
       case 0x82: {
-        const [id, properties] = [fields.packetId(), this.#properties(fields, ["subscriptionId"])];
+        const id = fields.packetId();
+        const properties = this.#properties(fields, ["subscriptionId"]);
         return { kind: "subscribe", id, properties, requests: fields.items(() => this.#request(fields)) };
       }
       case 0xa2: {
-        const [id] = [fields.packetId(), this.#properties(fields, [])];
+        const id = fields.packetId();
+        this.#properties(fields, []);
         return { kind: "unsubscribe", id, filters: fields.items(() => fields.filter()) };
       }
       case 0xc0:
@@ -163,7 +166,8 @@ export class PacketParser {
   }
 
   #connect(fields: Fields): Packet {
-    const [protocol, level] = [fields.text(), fields.uint8()];
+    const protocol = fields.text();
+    const level = fields.uint8();
     const version = level & ~BRIDGE;
     demand(protocol === "MQTT" || protocol === "MQIsdp", "malformed", "The protocol is not MQTT.");
     // [MQTT-3.1.2-2]
@@ -173,13 +177,14 @@ export class PacketParser {
       "Use MQTT 3.1.1 or 5.",
     );
     [this.version, this.#isBridge] = [version, level !== version];
-    const [flags, keepAliveS, properties] = [
-      fields.uint8(),
-      fields.uint16(),
-      this.#properties(fields, OF_CONNECT),
-    ];
+    const flags = fields.uint8();
+    const keepAliveS = fields.uint16();
+    const properties = this.#properties(fields, OF_CONNECT);
     const has = (bits: number): boolean => (flags & bits) !== 0;
-    const [hasUser, hasPassword, hasWill, qos] = [has(0x80), has(0x40), has(0x04), (flags >> 3) & 3];
+    const hasUser = has(0x80);
+    const hasPassword = has(0x40);
+    const hasWill = has(0x04);
+    const qos = (flags >> 3) & 3;
     // [MQTT-3.1.2-3], [MQTT-3.1.2-13] to [MQTT-3.1.2-15], [MQTT-3.1.2-22]
     const areValid = !has(hasWill ? 0x01 : 0x39) && qos < 3 && (hasUser || !hasPassword || version === 5);
     demand(areValid, "malformed", "The flags of the CONNECT are invalid.");
@@ -190,10 +195,16 @@ export class PacketParser {
     );
     const readWill = (): Publication => ({
       properties: this.#properties(fields, [...OF_MESSAGE, "willDelayS"]),
-      ...{ topic: fields.topic(), payload: fields.binary(), qos, isRetained: has(0x20) },
+      topic: fields.topic(),
+      payload: fields.binary(),
+      qos,
+      isRetained: has(0x20),
     });
     return {
-      ...{ kind: "connect", isClean: has(0x02), keepAliveS, properties },
+      kind: "connect",
+      isClean: has(0x02),
+      keepAliveS,
+      properties,
       clientId: fields.text(),
       will: hasWill ? readWill() : null,
       user: hasUser ? fields.text() : null,
@@ -205,7 +216,8 @@ export class PacketParser {
     const qos = (type >> 1) & 3;
     // [MQTT-3.3.1-2], [MQTT-3.3.1-4]
     demand(qos === 0 ? (type & 0x08) === 0 : qos < 3, "malformed", "The flags of the PUBLISH are invalid.");
-    const [topic, id] = [fields.text(), qos > 0 ? fields.packetId() : 0];
+    const topic = fields.text();
+    const id = qos > 0 ? fields.packetId() : 0;
     const properties = this.#properties(fields, OF_PUBLISH);
     demand(properties.topicAlias === undefined, "badTopicAlias", "Topic aliases are not available."); // [MQTT5-3.3.2-9]
     const isRetained = (type & 1) === 1;
@@ -221,12 +233,15 @@ export class PacketParser {
   }
 
   #request(fields: Fields): SubscriptionRequest {
-    const [filter, options] = [fields.filter(), fields.uint8()];
-    const [qos, retainHandling] = [options & 3, options >> 4];
+    const filter = fields.filter();
+    const options = fields.uint8();
+    const qos = options & 3;
+    const retainHandling = options >> 4;
     // [MQTT-3-8.3-4], [MQTT5-3.8.3-5]
     const areValid = qos < 3 && (this.version === 5 ? retainHandling < 3 : options === qos);
     demand(areValid, "malformed", "The options of a subscription are invalid.");
-    const [isNoLocal, keepsRetain] = [(options & 0x04) !== 0, (options & 0x08) !== 0];
+    const isNoLocal = (options & 0x04) !== 0;
+    const keepsRetain = (options & 0x08) !== 0;
     demand(
       !(isNoLocal && filter.startsWith("$share/")),
       "protocolError",
@@ -257,9 +272,11 @@ export class PacketParser {
   #properties(outer: Fields, allowed: readonly Name[]): Properties {
     const bytes = this.version < 5 ? null : outer.take(outer.varint());
     if (!bytes?.length) return {};
-    const [fields, found]: [Fields, Record<string, unknown>] = [new Fields(bytes), {}];
+    const fields = new Fields(bytes);
+    const found: Record<string, unknown> = {};
     const forwarded = fields.items(() => {
-      const [start, name] = [fields.at, NAMES.get(fields.uint8())];
+      const start = fields.at;
+      const name = NAMES.get(fields.uint8());
       demand(
         name !== undefined && (name === "user" || allowed.includes(name)),
         "malformed",
@@ -320,7 +337,7 @@ class Fields {
   }
 
   varint(): number {
-    for (let [value, shift] = [0, 0]; ; shift += 7) {
+    for (let value = 0, shift = 0; ; shift += 7) {
       const byte = this.uint8();
       // [MQTT5-1.5.5-1]
       demand(shift <= 21 && (byte > 0 || shift === 0), "malformed", "A variable byte integer is too long.");

@@ -3,7 +3,8 @@ import { isTopicFilter } from "../../platform/text/topic-filter.ts";
 
 /** Citations such as [MQTT-3.3.2-2] refer to the MQTT 3.1.1 specification. Those such as [MQTT5-3.3.2-4] refer to MQTT 5.0. */
 
-const [TOPIC_BYTES_MAX, TOPIC_LEVELS_MAX] = [1_024, 32];
+const TOPIC_BYTES_MAX = 1_024;
+const TOPIC_LEVELS_MAX = 32;
 /** A packet above this size is large. A token's clients have only a few of those in memory at a time: see `Outlet.inTurn`. */
 export const LARGE_BYTES = 64 * 1024;
 

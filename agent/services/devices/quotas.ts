@@ -130,8 +130,10 @@ export class Quotas {
   }
 
   paceOf(account: Account, quota: Paced): Pace {
-    const [{ clock, settings }, { name, share }] = [this.#options, account];
-    const [key, { factor, burstS }] = [`${quota} ${share} ${name}`, PACES[quota]];
+    const { clock, settings } = this.#options;
+    const { name, share } = account;
+    const key = `${quota} ${share} ${name}`;
+    const { factor, burstS } = PACES[quota];
     const onExceeded = () => this.report(account, { quota, isShare: share < 100 });
     const perSecond = (factor * settings.devicePacketsPerS * share) / 100;
     const pace = this.#paces.get(key) ?? new Pace(clock, perSecond, burstS, onExceeded);

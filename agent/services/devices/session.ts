@@ -220,7 +220,8 @@ export class Session implements Writer {
   }
 
   take(): ReturnType<Writer["take"]> {
-    const [changes, isStateChanged] = [this.#queue, this.#isStateChanged];
+    const changes = this.#queue;
+    const isStateChanged = this.#isStateChanged;
     const messages = changes.flatMap(({ message }) => message ?? []);
     const savesReader = this.#isSaveDue || (this.expiryMs > 0 && changes.length > 0);
     const reader = savesReader ? this.#readerUpdate() : null;

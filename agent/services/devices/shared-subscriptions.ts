@@ -8,7 +8,8 @@ import type { SessionContext } from "./session.ts";
 import type { Subscriber, SubscriberContext } from "./subscriber.ts";
 
 /** Each member announces itself this often. The coordinator forgets a member after `SILENT_MS` without that. */
-const [ANNOUNCE_MS, SILENT_MS] = [2_000, 10_000];
+const ANNOUNCE_MS = 2_000;
+const SILENT_MS = 10_000;
 /** A SUBACK waits this long for the coordinator, so that the subscription gets all that is published afterwards. */
 const JOIN_MS = 5_000;
 /** A member that takes longer to acknowledge a message is disconnected, so that another one gets it. */
@@ -62,7 +63,8 @@ export class SharedSubscriptions {
 
   join(applicant: Applicant): Membership {
     const { boxes, clock } = this.#options;
-    const [member, joining] = [`${boxes.ids[0]} ${++this.#count}`, new AbortController()];
+    const member = `${boxes.ids[0]} ${++this.#count}`;
+    const joining = new AbortController();
     const own = { ...applicant, window: Math.min(applicant.window, WINDOW_MAX), holding: new Map(), joining };
     if (this.#members.size === 0) this.#task.wake();
     else this.#announce(member, own);
@@ -149,7 +151,8 @@ export class SharedSubscriptions {
 
   #deliver(work: Extract<News, { kind: "work" }>): void {
     const { boxes, clock, scope } = this.#options;
-    const [{ member, id }, message] = [work, withDetails(work)];
+    const { member, id } = work;
+    const message = withDetails(work);
     const own = this.#members.get(member);
     // A new coordinator may send a message that the member still has from the previous one.
     if (own === undefined || own.holding.has(id)) return;

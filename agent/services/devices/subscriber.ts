@@ -99,7 +99,8 @@ export class Subscriber implements Receiver {
 
   /** Call this when the outlet has closed. */
   close(): void {
-    const [{ fanOut, quotas }, { subscriptions, account }] = [this.#context, this.#session];
+    const { fanOut, quotas } = this.#context;
+    const { subscriptions, account } = this.#session;
     this.fallBehind();
     this.#updatePosition();
     for (const filter of subscriptions.keys()) fanOut.delete(filter, this);
@@ -119,7 +120,8 @@ export class Subscriber implements Receiver {
    * matches nothing here, because no topic begins with `$share/`. Its messages come through `sendShared`.
    */
   subscribe(wanted: Omit<Subscription, "since">, newest: number): MqttError | null {
-    const [{ subscriptions, account }, { filter }] = [this.#session, wanted];
+    const { subscriptions, account } = this.#session;
+    const { filter } = wanted;
     const old = subscriptions.get(filter);
     const error = old ? null : this.#context.quotas.take("subscriptions", account, weightOf(filter));
     if (error !== null) return error;
@@ -256,7 +258,8 @@ export class Subscriber implements Receiver {
   /** Sends the stream's next page. */
   async #readNext(): Promise<void> {
     const { stream, fanOut, onMissed, clock } = this.#context;
-    const [after, { signal }] = [this.#cursor, this.#outlet];
+    const after = this.#cursor;
+    const { signal } = this.#outlet;
     const isWanted = ({ topic }: StreamMessage): boolean => this.#tree.match(topic).size > 0;
     const read = () => stream.read({ after, waitMs: fanOut.head === null ? 0 : READ_WAIT_MS, signal });
     await this.#withPage(read, isWanted, async ({ messages, lost, last }) => {

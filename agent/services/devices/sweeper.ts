@@ -9,7 +9,8 @@ import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type BrokerPresence, findBrokers } from "./brokers.ts";
 
 /** The intervals between two looks at the agenda: at a site that has devices, and at one that has none. */
-const [BUSY_MS, IDLE_MS] = [1_000, 60_000];
+const BUSY_MS = 1_000;
+const IDLE_MS = 60_000;
 /** A token counts as revoked once it has been missing for this long, because this node may hear of a new one a little late. */
 const REVOKED_MS = 10_000;
 const TIMEOUT = { timeoutMs: 10_000 };
@@ -63,7 +64,8 @@ export class Sweeper implements Service {
     const { stream, access, clock } = this.#options;
     if (!this.#isLeader) return IDLE_MS;
     const agenda = await stream.agenda({ level: "applied", ...TIMEOUT });
-    const [brokers, nowMs] = [this.#brokers, clock.nowMs()];
+    const brokers = this.#brokers;
+    const nowMs = clock.nowMs();
     const missing = agenda.accounts.filter((name) => name !== "" && access.isRevoked(name));
     this.#missingMs = new Map(missing.map((name) => [name, this.#missingMs.get(name) ?? nowMs]));
     const revoked = [...this.#missingMs].flatMap(([name, sinceMs]) =>

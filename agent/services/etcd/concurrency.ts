@@ -21,7 +21,12 @@ export const LEADER_RESPONSE = message({ kv: nested(2, () => pb.KEY_VALUE) });
 
 const NOTHING = new Uint8Array(0);
 /** Enum values of `Compare.target`, `RangeRequest.sortTarget`, `RangeRequest.sortOrder` and `Event.type`. */
-const [CREATE, MOD, BY_CREATE, ASCEND, DESCEND, DELETE] = [1, 2, 2, 1, 2, 1];
+const CREATE = 1;
+const MOD = 2;
+const BY_CREATE = 2;
+const ASCEND = 1;
+const DESCEND = 2;
+const DELETE = 1;
 /** The request for the lease that a contender gets if it did not specify one, as in etcd. */
 const DEFAULT_LEASE = pb.LEASE_GRANT_REQUEST.encode({ ttl: 60 });
 const WAIT_MS = 60_000;

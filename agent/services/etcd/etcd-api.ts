@@ -32,7 +32,8 @@ import { refuseToken, refusingTokens } from "./refuse-tokens.ts";
 import { watchMethod } from "./watch.ts";
 
 const HEALTH_TIMEOUT_MS = 2_000;
-const [SERVING, NOT_SERVING] = [1, 2];
+const SERVING = 1;
+const NOT_SERVING = 2;
 /** The size of a generated lease ID, small enough to be exact as a JavaScript number. Clients may choose larger IDs. */
 const LEASE_ID_BYTES = 6;
 /** The default interval between a watch's progress notifications. kubeadm and k3s configure the same value for etcd. */

@@ -45,11 +45,14 @@ const ROUTES: Readonly<Record<string, Route>> = {
 const STREAMS = ["LeaseKeepAlive", "Watch", "Observe"];
 /** Maps gRPC statuses to HTTP statuses. Any other gRPC status becomes 500. */
 const HTTP_STATUS: Readonly<Record<number, number>> = { 3: 400, 5: 404, 8: 429, 9: 412, 11: 400, 14: 503 };
-const [KIB, MIB] = [1024, 1024 * 1024];
+const KIB = 1024;
+const MIB = 1024 * 1024;
 /** The limits on the body of a unary and of a streaming request. They fit the largest gRPC requests after base64 encoding. */
-const [BODY_BYTES_MAX, STREAM_BODY_BYTES_MAX] = [2 * MIB + 64 * KIB, 48 * KIB];
+const BODY_BYTES_MAX = 2 * MIB + 64 * KIB;
+const STREAM_BODY_BYTES_MAX = 48 * KIB;
 /** The limits on one protobuf response. They are lower than with gRPC, because the conversion to JSON blocks the main thread. */
-const [RESPONSE_BYTES_MAX, RESPONSE_FIELDS_MAX] = [5 * MIB, 30_000];
+const RESPONSE_BYTES_MAX = 5 * MIB;
+const RESPONSE_FIELDS_MAX = 30_000;
 /** The estimated memory overhead of a call, excluding its messages. */
 const CALL_BYTES = 64 * KIB;
 /** TCP keep-alive probes start after a client has been silent for this long. They detect a machine that has disappeared. */
@@ -63,7 +66,8 @@ export function createGateway(
 ) {
   const byName = new Map([...methods].map(([path, method]) => [path.split("/")[2], method]));
   const limits = { requestsMax: Infinity, bytesMax: fitToMemory(32 * MIB) };
-  const [unaryCalls, streams] = [new Budget(limits), new Budget(limits)];
+  const unaryCalls = new Budget(limits);
+  const streams = new Budget(limits);
   const untilDrained = (): Promise<void> => backlog.untilDrained();
   // An HTTP/1 client reads each response before it sends its next request.
   const pace: GrpcCall["pace"] = (_, build) => build();

@@ -29,12 +29,16 @@ const NAMES: Readonly<Record<string, string>> = {
 /** Matches a JSON string, number or punctuation mark. The closing quote is optional, to avoid quadratic time on unterminated strings. */
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"?|[-\d][-+.\deE]*|[[\]{},]/gs;
 /** A field takes up to four tokens. */
-const [TOKENS_MAX, DEPTH_MAX] = [4 * REQUEST_FIELDS_MAX, 128];
+const TOKENS_MAX = 4 * REQUEST_FIELDS_MAX;
+const DEPTH_MAX = 128;
 
 /** Converts each JSON object in `text` to protobuf. The objects follow each other without commas. Throws `grpc-invalid`. */
 export function parseMessages(message: Message<unknown>, text: string): Uint8Array[] {
   try {
-    let [list, copied, depth, tokens] = ["", 0, 0, 0];
+    let list = "";
+    let copied = 0;
+    let depth = 0;
+    let tokens = 0;
     // Check the limits before `JSON.parse` runs, and quote long integers, which it would round.
     for (const { 0: token, index } of text.matchAll(TOKEN)) {
       if (token === "{" || token === "[") depth++;

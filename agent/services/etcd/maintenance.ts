@@ -23,7 +23,9 @@ const SNAPSHOTS_MAX = 2;
 /** A client that stops reading its snapshot for this long is disconnected. */
 const STALL_MS = 60_000;
 /** Enum values of `AlarmRequest.action` (GET, ACTIVATE) and `AlarmMember.alarm` (NOSPACE). */
-const [GET, ACTIVATE, NOSPACE] = [0, 1, 1];
+const GET = 0;
+const ACTIVATE = 1;
+const NOSPACE = 1;
 
 export interface MaintenanceOptions extends Context {
   readonly kv: KvService;

@@ -278,7 +278,8 @@ export class Failover implements Service {
   /** Checks whether the site address is really on this box. A missing address is a failure only if the lease was just renewed. */
   async #readAddressBack(isRenewed: boolean): Promise<void> {
     const { nodeId, clock } = this.#options;
-    const [address, record] = [this.#address, this.#allRecords.get(nodeId)?.record];
+    const address = this.#address;
+    const record = this.#allRecords.get(nodeId)?.record;
     if (address === null) return;
     const isHolder = record?.holdsAddress === true && record.out === null;
     const isDue = isHolder && isRenewed && this.#obstacle === null;
@@ -340,7 +341,8 @@ export class Failover implements Service {
     try {
       await writeRecords(objects, changes);
       for (const { nodeId, record } of changes) {
-        const [box, was] = [this.#nameOf(nodeId), before.get(nodeId)?.record];
+        const box = this.#nameOf(nodeId);
+        const was = before.get(nodeId)?.record;
         if (record?.out && !was?.out)
           logger.log("warn", "Marked a box as out of service.", { box, reason: record.out.reason });
         if (record?.holdsAddress && !was?.holdsAddress)

@@ -210,7 +210,8 @@ export class Takeovers {
   update(records: Records): void {
     const marks = [...records].flatMap(([nodeId, { record }]) => {
       if (record.out === null) return [];
-      const [known, seenMs] = [this.#marks.get(nodeId), this.#clock.nowMs()];
+      const known = this.#marks.get(nodeId);
+      const seenMs = this.#clock.nowMs();
       const times =
         known?.mark.id === record.out.id ? known : { seenMs, endMs: seenMs + WAIT * record.leaseMs };
       return [[nodeId, { ...times, mark: record.out }] as const];
@@ -225,7 +226,8 @@ export class Takeovers {
 
   /** Null if the box is not marked. */
   outageOf(nodeId: string): Outage | null {
-    const [known, nowMs] = [this.#marks.get(nodeId), this.#clock.nowMs()];
+    const known = this.#marks.get(nodeId);
+    const nowMs = this.#clock.nowMs();
     return known
       ? { mark: known.mark, waitMs: Math.max(0, known.endMs - nowMs), ageMs: nowMs - known.seenMs }
       : null;

@@ -17,7 +17,8 @@ const APPS_MAX = 100;
 const WRITES_MAX = 100;
 const TIMEOUT_MS = 10_000;
 /** The files are world-readable because apps run as other users. */
-const [DIRECTORY_MODE, FILE_MODE] = [0o755, 0o644];
+const DIRECTORY_MODE = 0o755;
+const FILE_MODE = 0o644;
 /** A file with decrypted secrets is readable only by the agent's group, which is `trivet-apps` under systemd. */
 const SECRET_MODE = 0o640;
 

@@ -11,8 +11,11 @@ import { type Enrolment, parseEnrolment } from "../../protocol/documents/enrolme
 import { findThefts, isStaying, openOrder, type Theft } from "../../protocol/documents/order.ts";
 import { shortId } from "../../protocol/reports/report-format.ts";
 
-const [LEND, PROVE] = ["fleet/lend", "fleet/prove"];
-const [RETRY_MS, IDLE_MS, TIMEOUT_MS] = [2_000, 10_000, 5_000];
+const LEND = "fleet/lend";
+const PROVE = "fleet/prove";
+const RETRY_MS = 2_000;
+const IDLE_MS = 10_000;
+const TIMEOUT_MS = 5_000;
 
 export interface CureOptions extends Pick<Context, "scope" | "logger"> {
   readonly nodeId: string;
@@ -54,7 +57,8 @@ export class Cure {
     this.#site = site;
     scope.defer(
       bus.handle(LEND, (_from, body) => {
-        const [stored, next] = [site.stored(), parseEnrolment(Buffer.from(body).toString())];
+        const stored = site.stored();
+        const next = parseEnrolment(Buffer.from(body).toString());
         if (stored !== null && findThefts(stored, next) !== null && next.order !== this.#lent?.order)
           this.#lent = next;
         return new Uint8Array();
@@ -70,7 +74,8 @@ export class Cure {
 
   /** True from before the stolen boxes are removed until the site has its new credentials. */
   get isCuring(): boolean {
-    const [stored, next] = [this.#site.stored(), this.#next];
+    const stored = this.#site.stored();
+    const next = this.#next;
     return stored !== null && next !== null && !stored.identity.equals(next.identity);
   }
 
@@ -105,7 +110,8 @@ export class Cure {
   /** Resolves with the delay until the next step. */
   async #step(text: string): Promise<number> {
     const { membership, access, scope, logger } = this.#options;
-    const [stored, next] = [this.#site.stored(), parseEnrolment(text)];
+    const stored = this.#site.stored();
+    const next = parseEnrolment(text);
     if (stored?.identity.equals(next.identity)) return IDLE_MS;
     if (membership.status().raft.leader === null) return this.#lend(text, next).then(() => RETRY_MS);
     if (stored === null) return RETRY_MS;

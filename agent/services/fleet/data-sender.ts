@@ -160,7 +160,8 @@ export class DataSender {
   }
 
   get status(): SenderStatus {
-    const [sinceMs, lost] = [this.#unsentSinceMs ?? Infinity, this.#place?.lost];
+    const sinceMs = this.#unsentSinceMs ?? Infinity;
+    const lost = this.#place?.lost;
     const isLate = this.#options.clock.wallMs() - sinceMs > LATE_MS;
     return { ...(isLate && { unsentSince: Math.floor(sinceMs / 1_000) }), ...(lost && { lost }) };
   }
@@ -221,7 +222,8 @@ export class DataSender {
       (message) =>
         !this.#restored.isRestored(message) && matchesAny([AUDIT_TOPIC, ...send.topics], message.topic),
     );
-    let [batch, { confirmed, foreign }] = [gathered, place];
+    let batch = gathered;
+    let { confirmed, foreign } = place;
     if (gathered.messages.length + parts.length > 0 || clock.nowMs() >= this.#dueMs) {
       // Read the timelines after the messages, so that the timeline of each message is known.
       const { timelines } = await stream.progress(CURRENT);
@@ -340,7 +342,8 @@ export class DataSender {
     );
     await this.#save({
       ...this.#addLoss(place, count),
-      ...{ position, confirmed: position > place.start ? position : null },
+      position,
+      confirmed: position > place.start ? position : null,
       foreign: foreignOf(positions, timelines),
     });
     this.#dueMs = 0;

@@ -133,7 +133,8 @@ export function buildReport(input: {
   const changes = input.changes.filter(({ id, digest }) => id !== "a-change-has-failed" || digest === etag);
   // A failure comes first among the warnings, because it is the one that the operator has just caused.
   const problems = reportProblems([...changes.filter(isFailure), ...health.problems, ...changes]);
-  const [fleet, own] = [documents.fleet?.content.version ?? null, documents.site?.content.version ?? null];
+  const fleet = documents.fleet?.content.version ?? null;
+  const own = documents.site?.content.version ?? null;
   const failed = problems.filter(isFailure).length;
   const has = (wanted: ProblemId): boolean => problems.some(({ id }) => id === wanted);
   const isApplying = has("an-app-has-not-confirmed") || has("an-update-is-running");

@@ -64,7 +64,8 @@ const OUTDATED = "outdated-health";
 const JOIN_ID_BYTES = 8;
 const TIMEOUT_MS = 10_000;
 /** How long `join` waits for the broker, and how often it checks. */
-const [LINK_TIMEOUT_MS, LINK_POLL_MS] = [15_000, 100];
+const LINK_TIMEOUT_MS = 15_000;
+const LINK_POLL_MS = 100;
 const RESTART = "takes effect when the agent restarts";
 
 /** The documents of an enrolled site. */
@@ -180,7 +181,8 @@ export class FleetSite {
   /** The status for this node's presence, or null if the node has not loaded an enrolment. */
   get nodeStatus(): NodeFleetStatus | null {
     if (this.#known === null) return null;
-    const [node, digest] = [this.#options.nodeName, this.#known.etag];
+    const node = this.#options.nodeName;
+    const digest = this.#known.etag;
     const link = this.#link.status(this.#known);
     const backupAt = Math.floor(this.#options.backupMs() / 1_000);
     const problems = [
@@ -213,7 +215,8 @@ export class FleetSite {
 
   /** The problems of the site's documents, apps and uplink. */
   get problems(): readonly Problem[] {
-    const [known, health] = [this.#known, this.#health];
+    const known = this.#known;
+    const health = this.#health;
     if (known === null || health === null) return [];
     const isMoving = findNextBroker(known) !== null;
     return [
@@ -225,7 +228,8 @@ export class FleetSite {
 
   /** Null if the site belongs to no fleet. */
   get report(): FleetReport | null {
-    const [known, health] = [this.#known, this.#health];
+    const known = this.#known;
+    const health = this.#health;
     // A report without the tokens' revision could make an order revoke them all.
     const { revision: tokenRevision } = this.#options.access;
     if (known === null || health === null || tokenRevision === null) return null;
@@ -306,7 +310,8 @@ export class FleetSite {
     if (this.#isLeader) this.#storingApps.wake();
     else this.#appsStored = null;
     this.#informApps();
-    const [known, { lent }] = [this.#known, this.#cure];
+    const known = this.#known;
+    const { lent } = this.#cure;
     this.#link.reconcile(health, known && lent ? { ...known, enrolment: lent } : known, isStray);
     const digests = [...health.statuses].flatMap(([id, status]) =>
       status && id !== health.nodeId ? [[id, status.revocations] as const] : [],
@@ -334,7 +339,8 @@ export class FleetSite {
   }
 
   #informApps(): void {
-    const [known, catalog] = [this.#known, this.#mirror.all?.get(CATALOG)?.body];
+    const known = this.#known;
+    const catalog = this.#mirror.all?.get(CATALOG)?.body;
     if (catalog !== undefined && this.#loadingApps === undefined) this.#withApps(() => undefined);
     if (known === null || this.#mirror.all === null) return;
     const others = [...(this.#health?.statuses ?? [])].filter(([nodeId]) => nodeId !== this.#options.nodeId);
@@ -494,7 +500,8 @@ export class FleetSite {
 
   /** Writes the apps' configuration to the store. Each leader does this once per version of the documents. */
   async #storeApps(): Promise<void> {
-    const [known, { objects, logger }] = [this.#known, this.#options];
+    const known = this.#known;
+    const { objects, logger } = this.#options;
     if (!this.#isLeader) return;
     // Write nothing while a stored document is unusable, so that the apps keep their configuration.
     if (known === null || known.fault !== null || known.etag === this.#appsStored) return;

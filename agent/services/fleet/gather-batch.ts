@@ -31,7 +31,8 @@ export async function gather(
   isWanted: (message: StreamMessage) => boolean,
 ): Promise<Gathered> {
   const messages: Outgoing[] = [];
-  let [last, bytes] = [position, 0];
+  let last = position;
+  let bytes = 0;
   for (let pages = 0; last < end && pages < PAGES_MAX && bytes < PLAIN_BYTES_MAX / 2; pages++) {
     const page = await read(last);
     const deleted = Math.min(page.deleted, end);

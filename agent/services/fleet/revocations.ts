@@ -15,7 +15,9 @@ const SHARE = "fleet/revocations";
 /** The number of grants that one key can revoke. */
 export const GRANTS_MAX = 4_000;
 const SIGNERS_MAX = 8;
-const [RETRY_MS, IDLE_MS, TIMEOUT_MS] = [5_000, 600_000, 5_000];
+const RETRY_MS = 5_000;
+const IDLE_MS = 600_000;
+const TIMEOUT_MS = 5_000;
 
 /** What one key has signed. */
 const SIGNED = object({

@@ -108,7 +108,8 @@ export class SiteLink {
 
   /** Returns the link's part of this node's status. */
   status({ enrolment }: StoredFleet): Omit<NodeFleetStatus, "etag" | keyof AccessStatus> {
-    const [node, uplink] = [this.#options.nodeName, this.#uplink];
+    const node = this.#options.nodeName;
+    const uplink = this.#uplink;
     const officeProblem = this.#sending?.sender.problem;
     const problems = [
       ...this.#rival.problems,

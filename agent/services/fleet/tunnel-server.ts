@@ -30,7 +30,8 @@ import { CLOSED, ReliableStream, type Segment } from "../../protocol/tunnel/reli
 import type { Revocations } from "./revocations.ts";
 
 /** The kinds of the datagrams that carry frames between the box that holds the uplink and the other boxes. */
-const [INBOUND, OUTBOUND] = ["tunnel/in", "tunnel/out"];
+const INBOUND = "tunnel/in";
+const OUTBOUND = "tunnel/out";
 /** The number of open tunnels. The last few are reserved for admins, so that other operators cannot lock them out. */
 export const TUNNELS_MAX = { admin: 32, others: 24 };
 /**
@@ -249,11 +250,9 @@ export class TunnelServer {
   /** Returns the role that the grant has now. Throws `grant-refused` or `role-too-low` if it does not allow this tunnel. */
   #authorize(grant: Grant, { service }: Hello, opened: Enrolment): TokenRole {
     const { id, name, fleet, sites, expiresMs } = grant;
-    const [{ revocations }, access, enrolment] = [
-      this.#site,
-      this.#site.remoteAccess(),
-      this.#site.enrolment(),
-    ];
+    const { revocations } = this.#site;
+    const access = this.#site.remoteAccess();
+    const enrolment = this.#site.enrolment();
     if (access === "off") throw refused("A box of this site has the setting `remote-access: off`.");
     if (!enrolment?.grantKey || !opened.grantKey?.equals(enrolment.grantKey))
       throw refused("The site's grant key has changed.");
@@ -304,7 +303,8 @@ export class TunnelServer {
     authorize: () => TokenRole,
   ): void {
     const { clock, logger } = this.#options;
-    let [count, movedMs] = [stream.segmentCount, clock.nowMs()];
+    let count = stream.segmentCount;
+    let movedMs = clock.nowMs();
     let reason: unknown = "closed";
     logger.log("audit", "Audit: tunnel opened.", { ...fields });
     scope.defer(() => logger.log("audit", "Audit: tunnel ended.", { ...fields, reason }));

@@ -52,7 +52,8 @@ const YIELDED = "this box has no quorum, and another box of the site seems to ho
  * The backoff after the broker has refused a subscription, or has not echoed the site's message. MQTT 3.1.1 does not tell a denial from
  * a passing fault, such as a node of the broker that has just died. Even half of the first wait lets the connection settle.
  */
-const [DENIED_MS, DENIED_MS_MAX] = [2 * SETTLE_MS, 600_000];
+const DENIED_MS = 2 * SETTLE_MS;
+const DENIED_MS_MAX = 600_000;
 
 /**
  * A site has one login, so if its network is split, each side's connection displaces the other's. The side with the quorum must win.

@@ -20,7 +20,8 @@ import {
 } from "./grpc.ts";
 import { Http2Connection, STREAMS_MAX } from "./http2.ts";
 
-const [KIB, MIB] = [1024, 1024 * 1024];
+const KIB = 1024;
+const MIB = 1024 * 1024;
 /** The same limit as in etcd. */
 const REQUEST_BYTES_MAX = 1.5 * MIB;
 /** A request on a stream only names a key range or a lease, so it is small. */

@@ -126,7 +126,8 @@ function sizeOf([name, value]: Field): number {
 function decodeHuffman(encoded: Uint8Array): string {
   const decoded: number[] = [];
   // `bits` counts the bits read for the current symbol. `offset` is their value minus the first Huffman code of that length.
-  let [offset, bits] = [0, 0];
+  let offset = 0;
+  let bits = 0;
   for (const byte of encoded) {
     for (let shift = 7; shift >= 0; shift--) {
       offset = 2 * offset + ((byte >> shift) & 1);

@@ -11,12 +11,30 @@ import { HEADER_LIST_BYTES_MAX, HeaderDecoder, type Headers } from "./hpack.ts";
 
 const PREFACE = Buffer.from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
 /** Frame types (section 6), their flags, settings (6.5.2) and error codes (7). */
-const [DATA, HEADERS, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY] = [0, 1, 3, 4, 5, 6, 7];
-const [WINDOW_UPDATE, CONTINUATION] = [8, 9];
-const [END_STREAM, ACK, END_HEADERS, PADDED, HAS_PRIORITY] = [0x1, 0x1, 0x4, 0x8, 0x20];
-const [MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX_HEADER_LIST_SIZE] = [3, 4, 6];
-const [NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM] = [0, 1, 7];
-const [HEAD_BYTES, PRIORITY_BYTES, SETTING_BYTES, PING_BYTES] = [9, 5, 6, 8];
+const DATA = 0;
+const HEADERS = 1;
+const RST_STREAM = 3;
+const SETTINGS = 4;
+const PUSH_PROMISE = 5;
+const PING = 6;
+const GOAWAY = 7;
+const WINDOW_UPDATE = 8;
+const CONTINUATION = 9;
+const END_STREAM = 0x1;
+const ACK = 0x1;
+const END_HEADERS = 0x4;
+const PADDED = 0x8;
+const HAS_PRIORITY = 0x20;
+const MAX_CONCURRENT_STREAMS = 3;
+const INITIAL_WINDOW_SIZE = 4;
+const MAX_HEADER_LIST_SIZE = 6;
+const NO_ERROR = 0;
+const PROTOCOL_ERROR = 1;
+const REFUSED_STREAM = 7;
+const HEAD_BYTES = 9;
+const PRIORITY_BYTES = 5;
+const SETTING_BYTES = 6;
+const PING_BYTES = 8;
 /** The protocol's defaults. This server never changes them, and sends no larger frames even if the client allows them. */
 const PAYLOAD_BYTES_MAX = 16_384;
 const STREAM_WINDOW = 65_535;
@@ -30,7 +48,8 @@ export const STREAMS_MAX = 1_000;
  * counts as extra bytes (see below). This limits how long any kind of flood can delay other clients and heartbeats.
  */
 const TURN_BYTES = 128 * 1024;
-const [FRAME_COST, STREAM_COST] = [256, 1_024];
+const FRAME_COST = 256;
+const STREAM_COST = 1_024;
 /** Reading pauses while this many writes are unfinished. The limit is not in bytes, as a tiny write can retain a whole pooled buffer. */
 const WRITES_MAX = 8;
 const PING_EVERY_MS = 60_000;

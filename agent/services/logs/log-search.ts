@@ -2,7 +2,8 @@ import * as v from "valibot";
 import { integer, object, type Parsed } from "../../core/config/schema.ts";
 import { grep, tooSlow } from "./grep.ts";
 
-export const [TAIL_DEFAULT, TAIL_MAX] = [1_000, 10_000];
+export const TAIL_DEFAULT = 1_000;
+export const TAIL_MAX = 10_000;
 export const PATTERN_LENGTH_MAX = 500;
 /** containerd splits longer lines, so only a message in the journal can exceed this. */
 const LINE_LENGTH_MAX = 16 * 1024;
@@ -59,7 +60,8 @@ export class LogSearch<Line extends LogLine = LogLine> {
   /** Takes a batch of lines, oldest first. Add older batches later, so that lines of the same millisecond keep their order. Rejects as `grep` does. */
   async add(batch: readonly Line[], signal: AbortSignal): Promise<void> {
     if (signal.aborted) throw tooSlow();
-    const [{ untilMs, grep: pattern }, floorMs] = [this.#query, this.floorMs];
+    const { untilMs, grep: pattern } = this.#query;
+    const floorMs = this.floorMs;
     const timely = batch.filter(({ atMs }) => atMs > floorMs && atMs <= untilMs);
     this.keep(pattern === "" || timely.length === 0 ? timely : await grep(pattern, timely, signal));
   }

@@ -80,7 +80,8 @@ export class SiteLogs {
     // The response must begin before the first search, which may be slow.
     yield { lines: [], isCut: false, missing: [] };
     const newestMs = new Map<string, number>();
-    let [events, sentMs] = [new Set<string>(), clock.nowMs()];
+    let events = new Set<string>();
+    let sentMs = clock.nowMs();
     for (let pollMs = 0; !signal.aborted; await pauseAtMost(clock, pollMs, signal)) {
       const untilMs = clock.wallMs() - SETTLE_MS;
       const batch = await this.#searchAll(parameters.text("app"), { ...query, untilMs }, newestMs);
@@ -176,7 +177,8 @@ function parseQuery(parameters: RouteParameters, nowMs: number): LogQuery {
       `${name} must be a duration such as 12h, or a time such as 2027-01-04T03:00Z.`,
     );
   };
-  const [pattern, tail] = [parameters.text("grep") ?? "", parameters.integer("tail", 1) ?? TAIL_DEFAULT];
+  const pattern = parameters.text("grep") ?? "";
+  const tail = parameters.integer("tail", 1) ?? TAIL_DEFAULT;
   if (pattern.length > PATTERN_LENGTH_MAX)
     throw new TrivetError("bad-parameter", `grep must have at most ${PATTERN_LENGTH_MAX} characters.`);
   if (tail > TAIL_MAX) throw new TrivetError("bad-parameter", `tail must be at most ${TAIL_MAX}.`);

@@ -78,7 +78,8 @@ export class ArtifactCache {
     for (const sha256 of this.#files.keys())
       if (hashes?.includes(sha256) === false) this.#files.delete(sha256);
     for (const name of (await unlessMissing(readdir(directory))) ?? []) {
-      const [sha256, path] = [name.replace(PARTIAL, ""), join(directory, name)];
+      const sha256 = name.replace(PARTIAL, "");
+      const path = join(directory, name);
       if (hashes?.includes(sha256) ?? true)
         this.#change(sha256, {
           state: sha256 === name ? "complete" : "partial",
@@ -161,7 +162,8 @@ export class ArtifactCache {
   async #download(entry: RemoteFile, web: WebOptions): Promise<void> {
     const { clock, random } = this.#options;
     const backoff = new Backoff(RESUME_MS.min, RESUME_MS.max, random);
-    let [triesLeft, most] = [TRIES_MAX, 0];
+    let triesLeft = TRIES_MAX;
+    let most = 0;
     await retry({ clock, signal: web.signal }, backoff, () =>
       this.#append(entry, this.#readFromWeb(entry, web)).catch((error: unknown) => {
         const { bytes } = this.#get(entry.sha256);

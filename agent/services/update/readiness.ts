@@ -76,7 +76,8 @@ export function planMinorUpgrade(
   const minors = boxes.flatMap((box) => minorOf(box.version) ?? []);
   const next = minors.length > 0 ? minorIn(manifest) : null;
   if (next === null) return { needsDrain: false, needsBackup: false };
-  const [lowest, highest] = [Math.min(...minors), Math.max(...minors)];
+  const lowest = Math.min(...minors);
+  const highest = Math.max(...minors);
   if (next < highest)
     throw new TrivetError(
       "refused",

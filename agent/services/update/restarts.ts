@@ -23,7 +23,8 @@ export interface RestartsOptions extends Context {
 
 const SAMPLE_MS = 2_000;
 /** All parts must work without interruption for `STEADY_MS`, and must start to do so within `DEADLINE_MS`. */
-const [STEADY_MS, DEADLINE_MS] = [20_000, 300_000];
+const STEADY_MS = 20_000;
+const DEADLINE_MS = 300_000;
 
 /**
  * Gives the agent the fleet's settings that need a restart. To `Turns`, this is one more installer. Its installation restarts the agent

@@ -51,7 +51,8 @@ export type StateStore = Pick<ObjectsService, "get" | "write">;
 const KEY = { kind: "update", namespace: "", name: "state" };
 const TIMEOUT_MS = 10_000;
 /** Only the newest `FAILURES_MAX` failures are kept. Once a failure is dropped, its release is tried again if it is still wanted. */
-const [FAILURES_MAX, WHY_LENGTH_MAX] = [20, 400];
+const FAILURES_MAX = 20;
+const WHY_LENGTH_MAX = 400;
 
 /** Parses the stored state. Unlike a codec, it keeps unknown fields, because old and new agents both write the state during an update. */
 export function parseState(body: Uint8Array | undefined): SiteState {

@@ -36,7 +36,8 @@ interface StagingOptions extends WebContext {
   readonly successions: () => readonly string[];
 }
 
-const [RETRY_MS, DAY_MS] = [60_000, 86_400_000];
+const RETRY_MS = 60_000;
+const DAY_MS = 86_400_000;
 /** A `failed` job is retried too, since the operator may replace the file. Its delay grows faster, since a retry may be a full download. */
 const BACKOFF = { pending: { factor: 2, maxMs: 3_600_000 }, failed: { factor: 10, maxMs: DAY_MS } };
 

@@ -239,7 +239,8 @@ export class Updater {
 
   *#otherProblems({ state, channelExpiresMs }: Goal): Iterable<Problem> {
     const { nodeId, settings, clock } = this.#options;
-    const [node, { channel, installer }] = [settings.name, this.#faults];
+    const node = settings.name;
+    const { channel, installer } = this.#faults;
     if (installer && state.turn?.nodeId === nodeId && state.turn.release.name !== SETTINGS_RELEASE)
       yield changeProblem("an-update-is-stuck", "turn", messageOf(installer), node);
     if (installer && this.#successions.length > 0 && !isTrivetError(installer, "installer-unreachable"))
@@ -348,7 +349,8 @@ export class Updater {
     await this.#untilSpare();
     if (planMinorUpgrade(staged.manifest, kubernetes()?.status().boxes ?? [], nodeId).needsBackup) {
       // Work in a directory, so that the next attempt can delete whatever a crash has left.
-      const [path, unfinished] = [join(dataPath, BACKUP_FILE), join(dataPath, `${BACKUP_FILE}.part`)];
+      const path = join(dataPath, BACKUP_FILE);
+      const unfinished = join(dataPath, `${BACKUP_FILE}.part`);
       await rm(unfinished, { recursive: true, force: true });
       await mkdir(unfinished);
       await database.backUp(join(unfinished, BACKUP_FILE), BACKUP);

@@ -59,7 +59,8 @@ export function nullable<T>(schema: Schema<T>): Schema<T | null> {
 /** Marks a field that may be absent. */
 export function optional<T>(schema: Schema<T>): Schema<T | undefined> {
   const { describes: _, ...plain } = schema;
-  return { ...plain, ...{ isOptional: true } };
+  const marked = { ...plain, isOptional: true };
+  return marked;
 }
 
 /** An object for which the agent has no type. */

@@ -76,7 +76,8 @@ t.test("backups on S3", async (t) => {
       };
       return { authorization: `Bearer ${token}` };
     };
-    const [admin, writer] = [await headersOf("admin"), await headersOf("writer")];
+    const admin = await headersOf("admin");
+    const writer = await headersOf("writer");
     t.match(await operate(empty, "restore", time), /^Restored the backup of .*: 2 rows/);
     t.strictSame(await empty.rows("SELECT length(what) FROM sale"), [[3], [900_000]]);
     for (const { route } of BACKUP_OPERATIONS) {
@@ -331,7 +332,8 @@ t.test("backups on S3", async (t) => {
   });
 
   await t.test("a site in a fleet needs no password, and uses its proxy", async (t) => {
-    const [config, log] = [join(desk, "tinyproxy.conf"), join(desk, "tinyproxy.log")];
+    const config = join(desk, "tinyproxy.conf");
+    const log = join(desk, "tinyproxy.log");
     await writeFile(config, `Listen 127.0.0.1\nPort ${proxyPort}\nBasicAuth me open\nLogFile "${log}"\n`);
     start(t, pathOf("tinyproxy"), "-d", "-c", config);
     const readLog = () => readFile(log, "utf8").catch(() => "");

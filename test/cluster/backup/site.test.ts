@@ -18,7 +18,8 @@ t.test("a site's backups on the fleet's server", async (t) => {
   const backUp = async (site = "0421") => `${(await office.run(`--site ${site} backup create`)).match(TIME)}`;
   const SUM = "SELECT count(*) || ' ' || sum(cents) FROM sale";
   const sum = async (site = "0421") => /^\d+ \d+/m.exec(await office.run(`--site ${site} sql`, SUM))?.[0];
-  let [time, stolenTime] = ["", ""];
+  let time = "";
+  let stolenTime = "";
 
   await t.test("the first backup needs no setting and no command", async (t) => {
     await office.until("--site 0421 backup list", /^\S+Z +\w{8} +[\d.]+ MiB +database$/m);

@@ -75,8 +75,12 @@ t.test("a site and its head office", async (t) => {
 
   const startSite = async (size: number): Promise<TestCluster> => {
     const flags = (name: string, nth: number) => [
-      ...["--site-file", join(desk, "secrets/0421.site"), "--device-mqtt", `127.0.0.1:${devicePorts[nth]}`],
-      ...["--backup-dir", join(desk, `backups-${size}-${name}`)],
+      "--site-file",
+      join(desk, "secrets/0421.site"),
+      "--device-mqtt",
+      `127.0.0.1:${devicePorts[nth]}`,
+      "--backup-dir",
+      join(desk, `backups-${size}-${name}`),
     ];
     const started = await TestCluster.start(size, flags);
     t.teardown(() => started.end());

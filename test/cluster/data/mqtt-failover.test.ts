@@ -38,14 +38,16 @@ t.test("MQTT on three boxes", async (t) => {
       const highest = new Map(topics.map((topic) => [topic, 0]));
       const gaps: string[] = [];
       screen.on("message", (topic, payload) => {
-        const [number, before = 0] = [Number(payload), highest.get(topic)];
+        const number = Number(payload);
+        const before = highest.get(topic) ?? 0;
         if (number > before + 1) gaps.push(`${topic}: ${number} after ${before}`);
         highest.set(topic, Math.max(before, number));
       });
       const acknowledged = new Map(highest);
       let isDone = false;
       const publishing = topics.map(async (topic, nth) => {
-        const [client, qos] = [await device(topic, nth), topic.includes("2") ? 2 : 1] as const;
+        const client = await device(topic, nth);
+        const qos = topic.includes("2") ? 2 : 1;
         for (let sent = 0; !isDone; acknowledged.set(topic, sent))
           await Promise.all([1, 2, 3].map(() => client.publishAsync(topic, `${++sent}`, { qos })));
       });

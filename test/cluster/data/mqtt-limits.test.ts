@@ -11,7 +11,8 @@ import { operate } from "../../harness/key-cluster.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-const [BAD_PASSWORD, QUOTA_EXCEEDED] = [0x86, 0x97];
+const BAD_PASSWORD = 0x86;
+const QUOTA_EXCEEDED = 0x97;
 
 t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
   const [port = 0] = await freePorts(1);
@@ -77,10 +78,12 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
   });
 
   await t.test("the properties of QoS 0 messages count while the messages are held back", async (t) => {
-    const [publisher, stuck] = [await enter(), await enter({ properties: { receiveMaximum: 1 } })];
+    const publisher = await enter();
+    const stuck = await enter({ properties: { receiveMaximum: 1 } });
     for (const topic of ["held/1", "held/2"]) await publisher.publish(topic, "retained", { retain: true });
     await stuck.subscribe("held/#");
-    const [before, properties] = [await dropped(), { correlationData: Buffer.alloc(60_000) }];
+    const before = await dropped();
+    const properties = { correlationData: Buffer.alloc(60_000) };
     for (let nth = 0; nth < 10; nth++) publisher.send(publishOf("held/3", "", { qos: 0, properties }));
     await publisher.publish("a", "");
     t.equal((await dropped()) - before, 5);
@@ -92,7 +95,8 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
     await once(socket, "open");
     socket.send(generate({ cmd: "connect", clientId: "browser", keepalive: 0 }));
     await once(socket, "message");
-    const [startMs, padding] = [performance.now(), Buffer.alloc(125)];
+    const startMs = performance.now();
+    const padding = Buffer.alloc(125);
     for (let bytes = 0; bytes < 5_000_000; bytes += padding.length) socket.pong(padding);
     socket.send(generate({ cmd: "pingreq" }));
     await once(socket, "message");
@@ -131,11 +135,9 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
     const password = Buffer.from(
       await operate(agent, "token", "create", "echo", "--share", "2", "--topics", "echo"),
     );
-    const [echo, other, publisher] = [
-      await enter({ username: "any", password }),
-      await enter(),
-      await enter(),
-    ];
+    const echo = await enter({ username: "any", password });
+    const other = await enter();
+    const publisher = await enter();
     const subscriptions = Array.from(
       { length: 15 },
       (_, nth) => ({ topic: `$share/${nth}/echo`, qos: 0 }) as const,
@@ -181,7 +183,8 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
         }),
       ),
     );
-    const [acknowledged, received]: [unknown[], string[]] = [[], []];
+    const acknowledged: unknown[] = [];
+    const received: string[] = [];
     while (acknowledged.length < filters.length || received.length < 2 * topics.length) {
       const packet = await home.next();
       if (packet?.cmd === "publish") received.push(packet.topic);
@@ -214,9 +217,11 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
           await operate(agent, "token", "create", name, "--role", "writer", "--share", "1"),
         ),
       });
-      const [camera, scale] = [await login("camera"), await login("scale")];
+      const camera = await login("camera");
+      const scale = await login("scale");
       const packet = generate(publishOf("large", Buffer.alloc(200_000)), { protocolVersion: 5 });
-      const [slow, waiting] = [await enter(camera), await enter(camera)];
+      const slow = await enter(camera);
+      const waiting = await enter(camera);
       slow.socket.write(packet.subarray(0, 100_000));
       const other = await enter(scale);
       waiting.socket.write(packet);

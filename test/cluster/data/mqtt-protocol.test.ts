@@ -51,7 +51,8 @@ t.test("the MQTT listener of one box", async (t) => {
     Number((await (await fetch(`${agent.url}/metrics`)).text()).split(`\n${name} `)[1]?.split("\n")[0]);
 
   await t.test("messages arrive in order, with the lower of the two QoS", async (t) => {
-    const [one, zero] = [await enter(), await enter()];
+    const one = await enter();
+    const zero = await enter();
     t.match(await one.subscribe("order/+", { qos: 2 }), { cmd: "suback", granted: [1] });
     await zero.subscribe("order/#", { qos: 0 });
     const numbers = Array.from({ length: 500 }, (_, nth) => `${nth}`);
@@ -117,7 +118,8 @@ t.test("the MQTT listener of one box", async (t) => {
   });
 
   await t.test("QoS 2 is stored once, also if it is sent again on a new connection", async (t) => {
-    const [reader, session] = [await subscribed("once"), { clientId: "scanner", clean: false }];
+    const reader = await subscribed("once");
+    const session = { clientId: "scanner", clean: false };
     t.match(await (await enter(session)).publish("once", "a", { qos: 2, messageId: 7 }), { cmd: "pubrec" });
     const again = await enter(session);
     t.match(await again.publish("once", "a", { qos: 2, messageId: 7, dup: true }), { cmd: "pubrec" });
@@ -262,16 +264,12 @@ t.test("the MQTT listener of one box", async (t) => {
   await t.test("tokens", async (t) => {
     const create = async (...args: readonly string[]) =>
       Buffer.from(await operate(agent, "token", "create", ...args));
-    const [fridge, screen] = [
-      await create("fridge", "--role", "writer", "--topics", "fridge/#"),
-      await create("screen"),
-    ];
+    const fridge = await create("fridge", "--role", "writer", "--topics", "fridge/#");
+    const screen = await create("screen");
     const login = (password: Buffer) => ({ ...V5, username: "any", password, clientId: "same" });
     t.match((await connect(login(Buffer.from("guess"))))[1], { reasonCode: 0x86 });
-    const [viewer, device] = [
-      await subscribed("fridge/#", login(screen)),
-      await subscribed("#", login(fridge)),
-    ];
+    const viewer = await subscribed("fridge/#", login(screen));
+    const device = await subscribed("#", login(fridge));
     t.match(
       await viewer.publish("fridge/1", ""),
       { reasonCode: 0x87 },
@@ -300,10 +298,8 @@ t.test("the MQTT listener of one box", async (t) => {
   });
 
   await t.test("TLS and WebSocket, on the same port", async (t) => {
-    const [reader, ca] = [
-      await subscribed("ways/+"),
-      await trivet("key", "show", "--ca", "--data", agent.directory),
-    ];
+    const reader = await subscribed("ways/+");
+    const ca = await trivet("key", "show", "--ca", "--data", agent.directory);
     for (const scheme of ["mqtt", "mqtts", "ws", "wss"]) {
       const client = await connectAsync(`${scheme}://localhost:${port}`, {
         ca,
@@ -345,7 +341,8 @@ t.test("the MQTT listener of one box", async (t) => {
   });
 
   await t.test("a burst of QoS 0 is delivered even if its sender closes at once", async (t) => {
-    const [reader, sender] = [await subscribed("burst"), await enter()];
+    const reader = await subscribed("burst");
+    const sender = await enter();
     sender.send(...Array.from({ length: 1_000 }, (_, nth) => publishOf("burst", `${nth}`, { qos: 0 })), {
       cmd: "disconnect",
     });
@@ -419,13 +416,12 @@ t.test("the MQTT listener of one box", async (t) => {
 
   await t.test("a subscriber that does not read holds up nobody, and is told what it has lost", async (t) => {
     const password = Buffer.from(await operate(agent, "token", "create", "bulk", "--topics", "bulk"));
-    const [stuck, healthy] = [
-      await subscribed("bulk", { clientId: "stuck", clean: false, username: "any", password }),
-      await subscribed("bulk"),
-    ];
+    const stuck = await subscribed("bulk", { clientId: "stuck", clean: false, username: "any", password });
+    const healthy = await subscribed("bulk");
     await stuck.subscribe("$lost");
     stuck.socket.pause();
-    const [payload, count] = [Buffer.alloc(100_000, "x"), 200];
+    const payload = Buffer.alloc(100_000, "x");
+    const count = 200;
     for (let nth = 0; nth < count; nth += 10) {
       const senders = await Promise.all(Array.from({ length: 10 }, () => enter()));
       await Promise.all([...senders.map((sender) => sender.publish("bulk", payload)), healthy.receive(10)]);

@@ -49,10 +49,8 @@ t.test("shared subscriptions and large packets on three boxes", async (t) => {
       async (t) => {
         const filter = `$share/cooks/order${qos}/#`;
         const cooks = [await work(first, filter), await work(second, filter, { protocolVersion: 4 })];
-        const [books, plain] = [
-          await work(second, `$share/books/order${qos}/+`),
-          await work(first, `order${qos}/#`),
-        ];
+        const books = await work(second, `$share/books/order${qos}/+`);
+        const plain = await work(first, `order${qos}/#`);
         await publish(third, `order${qos}/1`, numbers(100), qos);
         for (const devices of [cooks, [books], [plain]])
           t.strictSame(await untilReceived(100, ...devices), numbers(100));
@@ -65,16 +63,15 @@ t.test("shared subscriptions and large packets on three boxes", async (t) => {
 
   await t.test("a restricted token cannot take the work of another", async (t) => {
     const password = await operate(first, "token", "create", "thief", "--topics", "#");
-    const [thief, cook] = [
-      await work(first, "$share/g/safe", { username: "any", password }),
-      await work(first, "$share/g/safe"),
-    ];
+    const thief = await work(first, "$share/g/safe", { username: "any", password });
+    const cook = await work(first, "$share/g/safe");
     await publish(first, "safe", numbers(10));
     for (const device of [cook, thief]) t.strictSame(await untilReceived(10, device), numbers(10));
   });
 
   await t.test("another member gets the unacknowledged messages of one that dies", async (t) => {
-    const [stalled, cook] = [await stall(first, "$share/g/dies"), await work(second, "$share/g/dies")];
+    const stalled = await stall(first, "$share/g/dies");
+    const cook = await work(second, "$share/g/dies");
     await publish(third, "dies", numbers(50));
     await untilReceived(40, cook);
     t.equal(stalled.waiting, 10, "a stalled member holds up only its own");
@@ -162,7 +159,8 @@ t.test("shared subscriptions and large packets on three boxes", async (t) => {
 
   for (const [nth, victim] of agents.entries())
     await t.test(`a group keeps its place when box ${nth + 1} stops`, async (t) => {
-      const [survivor = first, topic] = [agents[(nth + 1) % 3], `stop${nth}`];
+      const survivor = agents[(nth + 1) % 3] ?? first;
+      const topic = `stop${nth}`;
       const founder = await stall(survivor, `$share/g/${topic}`);
       await publish(survivor, topic, numbers(30));
       const heir = await stall(survivor, `$share/g/${topic}`);
@@ -183,11 +181,10 @@ t.test("shared subscriptions and large packets on three boxes", async (t) => {
   // A box that restarts becomes the youngest. So the coordinator is among the victims, whichever box that was at first.
   for (const [nth, victim] of agents.entries())
     await t.test(`no message is lost when box ${nth + 1} dies with a member`, async (t) => {
-      const [survivor = first, topic] = [agents[(nth + 1) % 3], `box${nth}`];
-      const [stalled, cook] = [
-        await stall(victim, `$share/g/${topic}`),
-        await work(survivor, `$share/g/${topic}`),
-      ];
+      const survivor = agents[(nth + 1) % 3] ?? first;
+      const topic = `box${nth}`;
+      const stalled = await stall(victim, `$share/g/${topic}`);
+      const cook = await work(survivor, `$share/g/${topic}`);
       await publish(survivor, topic, numbers(30));
       await until("the member has messages", DEADLINE_MS, async () => stalled.waiting > 0 || null);
       await victim.kill();

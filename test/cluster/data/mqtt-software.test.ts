@@ -226,18 +226,14 @@ t.test("ordinary device software", async (t) => {
   await t.test("a damaged packet that ends a connection to Mosquitto also ends one to Trivet", async (t) => {
     const mosquitto = await Mosquitto.start({ port: otherPort, users: null });
     t.teardown(() => mosquitto.end());
-    const [tolerated, counts]: [string[], Record<string, number>] = [
-      [],
-      { cases: 0, trivet: 0, mosquitto: 0 },
-    ];
+    const tolerated: string[] = [];
+    const counts: Record<string, number> = { cases: 0, trivet: 0, mosquitto: 0 };
     const all = [...damage(4), ...damage(5)];
     for (let from = 0; from < all.length; from += 100)
       await Promise.all(
         all.slice(from, from + 100).map(async (bytes, nth) => {
-          const [ours, theirs] = [
-            await survives(port, bytes(from + nth), from + nth),
-            await survives(otherPort, bytes(from + nth), from + nth),
-          ];
+          const ours = await survives(port, bytes(from + nth), from + nth);
+          const theirs = await survives(otherPort, bytes(from + nth), from + nth);
           for (const [name, isCounted] of Object.entries({ cases: true, trivet: ours, mosquitto: theirs }))
             counts[name] = Number(counts[name]) + Number(isCounted);
           if (ours && !theirs) tolerated.push(bytes(0).toString("hex"));
@@ -258,7 +254,11 @@ function* damage(protocolVersion: 4 | 5): Generator<(nth: number) => Buffer> {
     userProperties: { a: "b" },
   };
   const hello = (nth: number): Packet => ({
-    ...{ cmd: "connect", protocolVersion, clientId: `${100_000 + nth}`, keepalive: 60, username: "u" },
+    cmd: "connect",
+    protocolVersion,
+    clientId: `${100_000 + nth}`,
+    keepalive: 60,
+    username: "u",
     will: { topic: "w", payload: Buffer.from("x"), qos: 1, properties: { willDelayInterval: 0 } },
     properties: { sessionExpiryInterval: 0, receiveMaximum: 9, requestProblemInformation: true },
   });

@@ -47,7 +47,8 @@ t.test("wills on three boxes", async (t) => {
       async (t) => {
         const leader = await site.cluster.untilLed();
         const [victim, survivor] = leader === second ? [second, first] : [first, second];
-        const [dead, alive] = [`${how}-dead`, `${how}-alive`];
+        const dead = `${how}-dead`;
+        const alive = `${how}-alive`;
         await beBorn(dead, victim, 3);
         await beBorn(alive, victim, 20);
         await victim[how]();

@@ -93,9 +93,10 @@ t.test("row changes reach readers on any box", async (t) => {
   await t.test(
     "a reader that resumes on another box gets every sale once, while leaders are killed",
     async (t) => {
-      const [seen, sales] = [[] as Line[], 60];
+      const seen = [] as Line[];
+      const sales = 60;
       const reading = (async () => {
-        for (let [from, nth] = [5, 0]; seen.length < sales; nth++) {
+        for (let from = 5, nth = 0; seen.length < sales; nth++) {
           const agent = nth % 2 === 0 ? first : second;
           await take(follow(agent, `topic=$rows/+&from=${from}`), (line) => {
             from = line.id ?? from;

@@ -8,10 +8,8 @@ import { DEADLINE_MS } from "../../harness/until.ts";
 
 /** Tests the dashboard in a real browser against real agents. */
 
-const [PHONE, DESK] = [
-  { width: 360, height: 740 },
-  { width: 1_280, height: 900 },
-];
+const PHONE = { width: 360, height: 740 };
+const DESK = { width: 1_280, height: 900 };
 
 async function open(browser: Browser, { url }: AgentProcess): Promise<Page> {
   const page = await browser.newPage({ viewport: DESK });

@@ -23,11 +23,13 @@ import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 needPrograms("etcdctl");
 
-const [LOCK, ELECTION] = ["/v3lockpb.Lock", "/v3electionpb.Election"];
+const LOCK = "/v3lockpb.Lock";
+const ELECTION = "/v3electionpb.Election";
 
 t.test("the Lock and Election services", async (t) => {
   const { agents, portOf, connect } = await startEtcdCluster(t, LONG_ELECTION_TIMEOUT);
-  const [one, two] = [connect(t, agents[0]), connect(t, agents[1])];
+  const one = connect(t, agents[0]);
+  const two = connect(t, agents[1]);
   const endpoints = `--endpoints=127.0.0.1:${portOf(agents[2])}`;
   const grant = async (): Promise<Integer> =>
     LEASE_GRANT_RESPONSE.decode(await one.call("Lease/LeaseGrant", LEASE_GRANT_REQUEST.encode({ ttl: 600 })))

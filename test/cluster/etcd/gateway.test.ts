@@ -111,7 +111,8 @@ t.test("the JSON gateway", async (t) => {
       DEADLINE_MS,
       async () => (await fetch(`${url}/health`).catch(() => null))?.ok || null,
     );
-    const [found, wanted] = [await converse(port), await converse(client)];
+    const found = await converse(port);
+    const wanted = await converse(client);
     for (const [nth, response] of wanted.entries())
       t.strictSame(found[nth], response, response.path ?? `response ${nth}`);
   });
@@ -149,7 +150,14 @@ t.test("the JSON gateway", async (t) => {
   await t.test("invalid and oversized requests are rejected", (t) =>
     keepsItsLeader(t, cluster, async () => {
       const invalid = [
-        ...["{", "}{", "[]", "7", '{"key": 1234}', '{"key": "a"}', '{"key": "!!!!"}', '{"key": ["YQ=="]}'],
+        "{",
+        "}{",
+        "[]",
+        "7",
+        '{"key": 1234}',
+        '{"key": "a"}',
+        '{"key": "!!!!"}',
+        '{"key": ["YQ=="]}',
         ...['"1.5"', "true", "{}", "9223372036854775808"].map(
           (limit) => `{"key": "YQ==", "limit": ${limit}}`,
         ),

@@ -39,7 +39,8 @@ t.test("known problems of other stores under Kubernetes", async (t) => {
   const { cluster, agents, connect } = await startEtcdCluster(t, LONG_ELECTION_TIMEOUT);
   const leader = await cluster.untilLed();
   const follower = agents.find((agent) => agent !== leader) ?? leader;
-  const [writer, reader] = [connect(t, leader), connect(t, follower)];
+  const writer = connect(t, leader);
+  const reader = connect(t, follower);
 
   await t.test("a list that reports revision R has the write at R, and a watch has no gap", async (t) => {
     const clients = agents.map((agent) => connect(t, agent));
@@ -126,7 +127,8 @@ t.test("known problems of other stores under Kubernetes", async (t) => {
   });
 
   await t.test("a client that does not read blocks no other client, and misses nothing", async (t) => {
-    const [stuck, lively] = [await reader.watch(below("large")), await reader.watch(below("large"))];
+    const stuck = await reader.watch(below("large"));
+    const lively = await reader.watch(below("large"));
     stuck.stream.pause();
     const written = await repeat(LARGE_VALUES, 1, (nth) => writer.put(`large/${nth}`, "x".repeat(500_000)));
     t.strictSame(await untilEvents(lively, LARGE_VALUES), written, "on the same connection");

@@ -172,7 +172,9 @@ t.test("a dead box's exclusive pods are deleted only after its fence has killed 
     get: (key, options) => objects.get(key, { ...options, timeoutMs: DEADLINE_MS }),
     write: (writes) => objects.write(writes, { timeoutMs: DEADLINE_MS }),
   };
-  const [nodeId, name, clock] = ["dead", "shop-2", new ManualClock()];
+  const nodeId = "dead";
+  const name = "shop-2";
+  const clock = new ManualClock();
   const takeovers = new Takeovers(store, clock);
   const mark = { id: 1, reason: "it is silent", isSilent: true };
   const record = { leaseMs: 10_000, kubelet: null, holdsAddress: false, out: mark };

@@ -69,7 +69,8 @@ async function backdateTheft(office: Office, byMs: number): Promise<void> {
 
 t.test("a site can add to its own backups, and do nothing else", async (t) => {
   const office = await openOffice(t, "0421", "0007");
-  const [own, other] = [await openSite(office, "0421"), await openSite(office, "0007")];
+  const own = await openSite(office, "0421");
+  const other = await openSite(office, "0007");
   t.strictSame(await own.client.list(), []);
   await own.client.backUp("first");
   const [backup] = await own.client.list();

@@ -52,7 +52,8 @@ void t.test("it reports small packets, and an access list that is too narrow and
 void t.test("it reports a node that lacks what the others have", async (t) => {
   const desk = await OwnBrokerDesk.open(t, "0421");
   const [port = 0] = await freePorts(1);
-  const [one, other] = [await desk.startMosquitto(), await desk.startMosquitto({ port })];
+  const one = await desk.startMosquitto();
+  const other = await desk.startMosquitto({ port });
   const { stdout } = await desk.try(`fleet doctor --node ${one.url} --node ${other.url}`);
   t.match(problemsIn(stdout), [new RegExp(`retained .*${port} does not get`), /client id .*stay open/]);
 });

@@ -57,7 +57,8 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
   const { certificate, key } = await selfSigned(desk);
   const names = ["0421", "0007", "0008"];
   const mosquitto = await Mosquitto.start({
-    ...{ port, config: "fleet" },
+    port,
+    config: "fleet",
     users: { ...Object.fromEntries(names.map((name) => [name, "a/b"])), operator: "boss" },
     files: { "tls.crt": certificate, "tls.key": key },
   });
@@ -89,7 +90,10 @@ t.test("sites apply what their operator publishes on a broker", async (t) => {
     // Each site has its own cluster key.
     const keyFile = await newKeyFile(await mkdtemp(join(desk, "site-")));
     const cluster = await TestCluster.start(3, (name) => [
-      ...["--key", keyFile, "--app-dir", join(files, site, name)],
+      "--key",
+      keyFile,
+      "--app-dir",
+      join(files, site, name),
       // A local setting overrides the fleet's.
       ...(site === "0008" && name === "n3" ? ["--log-level", "info"] : []),
       // One site gets its site file through a flag on one box. The others get theirs through a command.

@@ -206,7 +206,8 @@ t.test(
 
     await t.test("rekey changes one password on the broker", async (t) => {
       await trivet("site", "create", "0007", "0008");
-      const [old, other] = [await passwordOf("0007"), await passwordOf("0008")];
+      const old = await passwordOf("0007");
+      const other = await passwordOf("0008");
       t.match(await trivet("site", "rekey", "0007"), { code: 0 });
       await server.reload();
       const password = await passwordOf("0007");

@@ -64,11 +64,18 @@ export class OwnBrokerDesk extends Desk {
   async startSite(site: string): Promise<AgentProcess> {
     const [http = 0] = await freePorts(1);
     const box = new AgentProcess({
-      ...{ name: `till-${site}`, directory: this.path(`${site}-data`), http, mqtt: null },
+      name: `till-${site}`,
+      directory: this.path(`${site}-data`),
+      http,
+      mqtt: null,
       key: this.path(`secrets/${site}.cluster-key`),
       args: [
-        ...["--site-file", this.path(`secrets/${site}.site`), "--app-dir", this.path(`${site}-apps`)],
-        ...["--bootstrap-expect", "1"],
+        "--site-file",
+        this.path(`secrets/${site}.site`),
+        "--app-dir",
+        this.path(`${site}-apps`),
+        "--bootstrap-expect",
+        "1",
       ],
     });
     box.start();
@@ -87,7 +94,8 @@ export class OwnBrokerDesk extends Desk {
     const paths = [join(cwd, "collected.jsonl"), join(cwd, "collector.log")] as const;
     const files = await Promise.all(paths.map((path) => open(path, "a")));
     const child = spawn(process.execPath, [BUNDLE, "fleet", "collect", "--into", "-"], {
-      ...{ cwd, env: programEnv() },
+      cwd,
+      env: programEnv(),
       stdio: ["ignore", ...files.map(({ fd }) => fd)],
     });
     this.#t.teardown(() => child.kill("SIGKILL") && once(child, "exit"));

@@ -30,7 +30,8 @@ t.test("head office's keys are replaced from the desk", async (t) => {
   await mkdir(office.path("hooks/install"), { recursive: true });
   await writeFile(office.path("hooks/install/50-nothing"), "#!/bin/sh\n", { mode: 0o755 });
   const openSite = async (site: string) => {
-    const [keys, socket] = [office.path(`${site}-keys`), office.path(`${site}.sock`)];
+    const keys = office.path(`${site}-keys`);
+    const socket = office.path(`${site}.sock`);
     await cp(office.path("secrets/artifact.key.pem"), `${keys}/artifact.key.pem`);
     const box = await office.prepareBox(
       site,
@@ -55,7 +56,8 @@ t.test("head office's keys are replaced from the desk", async (t) => {
     return box;
   };
   await office.run("fleet publish");
-  const [online, offline] = [await openSite("0421"), await openSite("0007")];
+  const online = await openSite("0421");
+  const offline = await openSite("0007");
   await office.until("fleet status", /0007 +ok.*applied/);
   await offline.stop();
   await release(1);
@@ -87,7 +89,8 @@ t.test("head office's keys are replaced from the desk", async (t) => {
   });
 
   await t.test("the new key vouches only for what the old one has signed", async (t) => {
-    const [list, document] = [await office.read("fleet.json"), await office.read("fleet.yaml")];
+    const list = await office.read("fleet.json");
+    const document = await office.read("fleet.yaml");
     await writeFile(office.path("fleet.json"), list.replace('"reader"', '"admin"'));
     t.match(await office.try("fleet rekey grant"), { code: 2, stderr: /altered the grant of ana/ });
     await writeFile(office.path("fleet.json"), list);

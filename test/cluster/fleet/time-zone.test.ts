@@ -102,7 +102,11 @@ t.test("the cluster returns to its own time zone once the fleet sets none", asyn
   await trivet("site", "create", "0421");
   const directory = join(cwd, "n1");
   const agent = new AgentProcess({
-    ...{ name: "n1", directory, http, mqtt: 0, args: ["--site-file", join(cwd, "secrets/0421.site")] },
+    name: "n1",
+    directory,
+    http,
+    mqtt: 0,
+    args: ["--site-file", join(cwd, "secrets/0421.site")],
     node: ["env", "TZ=Europe/Berlin", process.execPath],
   });
   agent.start();

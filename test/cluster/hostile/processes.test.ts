@@ -49,7 +49,12 @@ type Victim = Pick<AgentProcess, "isRunning" | "lines">;
 async function startAgent(t: Test, desk: string, args: readonly string[]): Promise<AgentProcess> {
   const [http = 0, mqtt = 0] = await freePorts(2);
   const agent = new AgentProcess({
-    ...{ name: "n1", directory: join(desk, "n1"), http, mqtt, node: NODE, deadlineMs: WAIT_MS },
+    name: "n1",
+    directory: join(desk, "n1"),
+    http,
+    mqtt,
+    node: NODE,
+    deadlineMs: WAIT_MS,
     args: ["--bootstrap-expect", "1", "--key", await newKeyFile(desk), ...args],
   });
   agent.start();
@@ -256,8 +261,12 @@ t.test("an agent survives a redirect to another protocol, whose server resets th
 t.test("an agent reports a web server and an S3 server that switch protocols", async (t) => {
   const { host } = await serve(t, new Array(100).fill(SWITCH_PROTOCOLS));
   const agent = await startAgent(t, t.testdir(), [
-    ...["--update-channel", `http://${host}/stable.json`],
-    ...["--backup-to", `http://a:b@${host}/bucket`, "--backup-password", "a password of some length"],
+    "--update-channel",
+    `http://${host}/stable.json`,
+    "--backup-to",
+    `http://a:b@${host}/bucket`,
+    "--backup-password",
+    "a password of some length",
   ]);
   await logs(agent, /Cannot make a backup. Will retry.*no usable HTTP response/);
   await shows(agent, /\/\.\.\.: the server sent no usable/);

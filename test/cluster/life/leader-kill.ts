@@ -33,7 +33,8 @@ export async function leaderKilled(t: Test, cluster: TestCluster): Promise<void>
   await cluster.untilEqual();
 
   failoverMs.sort((a, b) => a - b);
-  const [median, worst] = [failoverMs[KILLS / 2] ?? 0, failoverMs.at(-1) ?? 0];
+  const median = failoverMs[KILLS / 2] ?? 0;
+  const worst = failoverMs.at(-1) ?? 0;
   t.comment(
     `kill -9 of the leader to the next acknowledged write: median ${median.toFixed(0)} ms, worst of ${KILLS} ${worst.toFixed(0)} ms`,
   );

@@ -38,7 +38,10 @@ async function startWithClocks() {
     };
     const peers = ports.slice(3).filter((port) => port !== mqtt);
     return new AgentProcess({
-      ...{ name, directory: join(directory, name), http: ports[nth] ?? 0, mqtt },
+      name,
+      directory: join(directory, name),
+      http: ports[nth] ?? 0,
+      mqtt,
       args: ["--bootstrap-expect", "3", ...peers.flatMap((port) => ["--peer", `mqtts://127.0.0.1:${port}`])],
       node: ["env", ...Object.entries(environment).map((pair) => pair.join("=")), process.execPath],
     });

@@ -108,7 +108,9 @@ t.test("the last box that may vote does not leave", async (t) => {
 });
 
 t.test("a box that only another box can reach is not removed", async (t) => {
-  const [common, left, right] = [await SiteBroker.open(), await SiteBroker.open(), await SiteBroker.open()];
+  const common = await SiteBroker.open();
+  const left = await SiteBroker.open();
+  const right = await SiteBroker.open();
   const routes = [[left], [left, right], [right]];
   const flagsOf = (_: string, nth: number) =>
     [common, ...(routes[nth] ?? [])].flatMap(({ url }) => ["--peer", url]);

@@ -90,11 +90,14 @@ t.test("all nodes of an empty cluster move to the other cluster", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const ports = await freePorts(6);
   const agentOf = (nth: number, peer?: number): AgentProcess => {
-    const [name, http = 0, mqtt = 0] = [`n${nth}`, ports[2 * nth], ports[2 * nth + 1]];
+    const name = `n${nth}`;
+    const http = ports[2 * nth] ?? 0;
+    const mqtt = ports[2 * nth + 1] ?? 0;
     const args = peer === undefined ? [] : ["--peer", `mqtts://127.0.0.1:${ports[2 * peer + 1]}`];
     return new AgentProcess({ name, directory: join(directory, name), http, mqtt, args });
   };
-  const [first, second] = [agentOf(0), agentOf(1, 0)];
+  const first = agentOf(0);
+  const second = agentOf(1, 0);
   let other = agentOf(2);
   t.teardown(async () => {
     const agents = [first, second, other];

@@ -41,15 +41,15 @@ t.test("three agents measure their boxes and announce their scores", async (t) =
   await t.test("every node learns the scores", async (t) => {
     const { node } = await agent.status();
     const bus = await openTestBus({
-      ...{
-        cluster: "trivet",
-        ...nodeWithCertificate(KEY, { cluster: "trivet" }),
-        epoch: 1,
-        keepEpoch: async () => undefined,
-        listen: null,
-        seeds: [node.broker ?? ""],
-      },
-      ...{ clock, random, logger: { log: () => undefined } },
+      cluster: "trivet",
+      ...nodeWithCertificate(KEY, { cluster: "trivet" }),
+      epoch: 1,
+      keepEpoch: async () => undefined,
+      listen: null,
+      seeds: [node.broker ?? ""],
+      clock,
+      random,
+      logger: { log: () => undefined },
     });
     t.teardown(() => bus.close());
     const notes = await until("three scores", DEADLINE_MS, async () => {

@@ -18,7 +18,10 @@ async function startWithSpare(): Promise<{ readonly cluster: TestCluster; readon
   const [http = 0, mqtt = 0] = await freePorts(2);
   const peers = brokers.flatMap((broker) => (broker === null ? [] : ["--peer", broker]));
   const spare = new AgentProcess({
-    ...{ name: "spare", directory: join(cluster.directory, "spare"), http, mqtt },
+    name: "spare",
+    directory: join(cluster.directory, "spare"),
+    http,
+    mqtt,
     args: ["--voter", "never", ...peers],
   });
   return { cluster, spare };

@@ -21,20 +21,27 @@ t.test("a node keeps its data if the claimed successor of its cluster does not r
   const claimant = nodeWithCertificate(KEY, { cluster: cluster.name });
   const { nodeId } = claimant;
   const bus = await openTestBus({
-    ...{
-      cluster: cluster.name,
-      ...claimant,
-      epoch: 1,
-      keepEpoch: async () => undefined,
-      listen: null,
-    },
-    ...{ seeds: [node.broker ?? ""], clock, random, logger: { log: () => undefined } },
+    cluster: cluster.name,
+    ...claimant,
+    epoch: 1,
+    keepEpoch: async () => undefined,
+    listen: null,
+    seeds: [node.broker ?? ""],
+    clock,
+    random,
+    logger: { log: () => undefined },
   });
   t.teardown(() => bus.close());
   bus.announce({
-    ...{ name: "old tale", version: "1", memberId: `${nodeId}.00000001`, api: null, broker: null },
-    ...{ clusterId: newSuccessorId(cluster.id ?? "", random), role: "voter" },
-    ...{ raft: { term: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
+    name: "old tale",
+    version: "1",
+    memberId: `${nodeId}.00000001`,
+    api: null,
+    broker: null,
+    clusterId: newSuccessorId(cluster.id ?? "", random),
+    role: "voter",
+    raft: { term: 9, leader: nodeId },
+    extra: { cluster: { isBlank: false, size: 1 } },
   });
   await agent.untilStatus("it has seen the claim", ({ problems }) =>
     problemsIn(problems).includes("old tale"),

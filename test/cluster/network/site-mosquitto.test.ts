@@ -13,7 +13,8 @@ import { runTrivet } from "../../harness/run-trivet.ts";
 import { TestCluster } from "../../harness/test-cluster.ts";
 
 const CLUSTER = "shop";
-const [A, B] = [nodeIdOf("a"), nodeIdOf("b")];
+const A = nodeIdOf("a");
+const B = nodeIdOf("b");
 const PASSWORD = "p@ss,w/rd";
 const KIB = 1024;
 const CREATE_PULSE = "CREATE TABLE pulse (beat INTEGER)";
@@ -43,8 +44,12 @@ t.test("configs/mosquitto.conf and mosquitto.acl", async (t) => {
       });
       const { client: writer } = await rawClient(broker.url, { username: A, password: PASSWORD });
       const topics = [
-        ...[presenceTopic(CLUSTER, A), presenceTopic(CLUSTER, B), "trivet/1/broker", "shop/light"],
-        ...[inboxTopic(CLUSTER, A), inboxTopic(CLUSTER, B)],
+        presenceTopic(CLUSTER, A),
+        presenceTopic(CLUSTER, B),
+        "trivet/1/broker",
+        "shop/light",
+        inboxTopic(CLUSTER, A),
+        inboxTopic(CLUSTER, B),
       ];
       for (const topic of topics) await writer.publishAsync(topic, "x", { qos: 1, retain: false });
       const wanted = [presenceTopic(CLUSTER, A), inboxTopic(CLUSTER, B)].map((topic) => `${topic} x`);

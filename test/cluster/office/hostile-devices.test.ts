@@ -29,7 +29,8 @@ t.test("one token has only its share, while a till sells and head office counts"
   await shop.execute("CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)");
   await company.untilCurrent("0421", shop);
 
-  let [sold, isOpen] = [0, true];
+  let sold = 0;
+  let isOpen = true;
   const selling = (async () => {
     for (; isOpen; sold++) await shop.sell(1, 1).then(() => delay(50));
   })();
@@ -42,10 +43,8 @@ t.test("one token has only its share, while a till sells and head office counts"
     password: Buffer.from(await operate(shop.box, "token", "create", name, ...more)),
   });
   const fridges = { username: "fridges", password: Buffer.from("ice-cold") };
-  const [kitchen, viewer] = [
-    await tokenOf("kitchen", "--role", "writer", "--topics", "order/#"),
-    await tokenOf("viewer"),
-  ];
+  const kitchen = await tokenOf("kitchen", "--role", "writer", "--topics", "order/#");
+  const viewer = await tokenOf("viewer");
   const enter = (login: object, more: object = {}) =>
     RawClient.connect({ port }, { protocolVersion: 5, ...login, ...more });
   const untilNamed = (name: string, what: string) =>
@@ -140,7 +139,8 @@ t.test("one token has only its share, while a till sells and head office counts"
 
   await company.collector.kill();
   const publishAll = async (login: object, topic: string, count: number): Promise<readonly number[]> => {
-    const [[device], codes] = [await enter(login), new Set<number>()];
+    const [device] = await enter(login);
+    const codes = new Set<number>();
     for (let nth = 0; nth < count; nth++)
       codes.add(Object(await device.publish(topic, randomBytes(25_000))).reasonCode);
     device.socket.destroy();
@@ -159,7 +159,8 @@ t.test("one token has only its share, while a till sells and head office counts"
   const ALARMS = 60;
   await t.test("a full backlog for head office stops nothing at the site", async (t) => {
     t.strictSame(await publishAll(fridges, "fridge/1/alarm", ALARMS), [0]);
-    const [topic, retained] = ["fridge/2/alarm", { qos: 1, retain: true } as const];
+    const topic = "fridge/2/alarm";
+    const retained = { qos: 1, retain: true } as const;
     const watcher = await connectDevice(t, port);
     await watcher.subscribeAsync(topic, { qos: 1 });
     const [fridge] = await enter(fridges, { will: { topic, payload: Buffer.from("offline"), ...retained } });

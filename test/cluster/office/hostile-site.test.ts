@@ -12,7 +12,8 @@ import { until } from "../../harness/until.ts";
 
 /** A fuzzer with one site's real credentials, beside an honest site that sells. */
 
-const [ATTACK_MS, ROWS] = [parameter("ATTACK_MS", 15_000), parameter("ROWS", 10_000)];
+const ATTACK_MS = parameter("ATTACK_MS", 15_000);
+const ROWS = parameter("ROWS", 10_000);
 const SALE = "CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)";
 const ESCAPES = "\u001b]0;owned\u0007\u009b2J\n0007 forged";
 
@@ -67,7 +68,8 @@ const attack = fc.record({
 
 /** Returns a copy in which one value, at any depth, is replaced or left out. */
 function mutate(report: object, place: number, value: unknown): object {
-  let [nth, count] = [0, 0];
+  let nth = 0;
+  let count = 0;
   JSON.stringify(report, (_, each) => {
     count++;
     return each;
@@ -83,7 +85,8 @@ for (const engine of ENGINES)
   await t.test(`a hostile site harms no other, with ${engine}`, async (t) => {
     const company = await Company.open(t, engine, { sites: ["0421", "0007"] });
     const { office, collector } = company;
-    const [robbed, honest] = [await company.openSite("0421"), await company.openSite("0007")];
+    const robbed = await company.openSite("0421");
+    const honest = await company.openSite("0007");
     for (const [site, shop] of [
       ["0421", robbed],
       ["0007", honest],
@@ -105,7 +108,8 @@ for (const engine of ENGINES)
     await robbed.box.kill();
 
     const thief = await Thief.rob(t, office, "0421");
-    let [timeline, next] = [realTimeline, 1_000_000];
+    let timeline = realTimeline;
+    let next = 1_000_000;
     const batchOf = (table: string, changes: readonly unknown[]) => {
       const batch = { timeline, ...changesOf(table, next, changes) };
       next = batch.last + 1;
@@ -187,7 +191,8 @@ for (const engine of ENGINES)
     };
     const startMs = performance.now();
     const others = Promise.all([fuzz(), work()]);
-    let [sold, slowestMs] = [0, 0];
+    let sold = 0;
+    let slowestMs = 0;
     for (; performance.now() < startMs + ATTACK_MS; await delay(2_000)) {
       await honest.sell(1, 1);
       const soldMs = performance.now();

@@ -47,7 +47,8 @@ class ScriptedSite {
   }
 
   follow(document: ReturnType<typeof parseAppDocument>): void {
-    const [{ fleet, site, identity }, { app, version: seen }] = [this.#enrolment, document];
+    const { fleet, site, identity } = this.#enrolment;
+    const { app, version: seen } = document;
     const wanted = targetOf(document, site).release?.number ?? null;
     const before = JSON.stringify([this.#running, this.#hasFailed]);
     const hasFailed = app === "till" && wanted === 3 && Number(site) % 5 === 0;
@@ -80,7 +81,10 @@ class ScriptedSite {
       `Release 3 of till has failed: ${CRASH}`,
     );
     const report = {
-      ...{ ...SAMPLE_REPORT, site, boxes: BOXES, apps: this.#running },
+      ...SAMPLE_REPORT,
+      site,
+      boxes: BOXES,
+      apps: this.#running,
       ...(this.#failing && { failing: this.#failing }),
       problems: [...this.problems, ...(this.#hasFailed ? [failure] : [])],
     };

@@ -20,9 +20,12 @@ t.test("head office in one SQLite file", async (t) => {
 
   await t.test("the sales that a recovery gives up stay at head office", async (t) => {
     const prepare = (nth: number) => office.prepareBox("0100", `till-${nth}`);
-    const [first, second, third] = [await prepare(1), await prepare(2), await prepare(3)];
+    const first = await prepare(1);
+    const second = await prepare(2);
+    const third = await prepare(3);
     for (const box of [first, second, third]) box.start();
-    const [old, recovered] = [new Shop(first), new Shop(third)];
+    const old = new Shop(first);
+    const recovered = new Shop(third);
     await old.execute("CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INTEGER)");
     await old.sell(100, 10);
     await company.untilCurrent("0100", recovered);
@@ -39,7 +42,8 @@ t.test("head office in one SQLite file", async (t) => {
   });
 
   await t.test("sales that only head office had are reported as lost if it restores a backup", async (t) => {
-    const [backup, sum] = [office.path("0007.db"), "SELECT sum(cents) FROM sale WHERE site = '0007'"];
+    const backup = office.path("0007.db");
+    const sum = "SELECT sum(cents) FROM sale WHERE site = '0007'";
     await other.backUp(backup);
     const restore = await company.backUp();
     await other.sell(10, 100);

@@ -17,7 +17,8 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
   needRoot();
   const company = await Company.open(t, engine, { sites: ["0421", "0007", "0100"], diskMib: 400 });
   const { office, collector } = company;
-  const [shop, other] = [await company.openSite("0421"), await company.openSite("0007")];
+  const shop = await company.openSite("0421");
+  const other = await company.openSite("0007");
   const step = async (name: string, body: (t: Test) => Promise<void>): Promise<void> => {
     if (t.passing()) await t.test(name, body);
   };
@@ -234,7 +235,8 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
   );
 
   await step("a card that is flashed from an earlier copy counts as a restore", async (t) => {
-    const [{ box }, copy] = [other, office.path("card")];
+    const { box } = other;
+    const copy = office.path("card");
     const states = "SELECT sum(cents), count(gone_at) FROM sale WHERE site = '0007'";
     const flash = async (from: string, to: string): Promise<void> => {
       await box.kill();
@@ -271,7 +273,8 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
   });
 
   await step("while the disk is full, the collector says so, and nothing is lost", async (t) => {
-    const [filler, from] = [join(company.disk, "filler"), collector.log.length];
+    const filler = join(company.disk, "filler");
+    const from = collector.log.length;
     await t.rejects(run("dd", ["if=/dev/zero", `of=${filler}`, "bs=1M"]), /No space left/);
     await shop.sell(3_000, 1);
     await collector.untilLogged(
@@ -287,10 +290,8 @@ export async function tellStories(t: Test, engine: Engine): Promise<readonly [Co
   await step(
     "an interactive transaction arrives as a whole, and one that is rolled back never does",
     async (t) => {
-      const [session, rows] = [
-        new HranaSession(() => shop.box),
-        "SELECT count(*) FROM stock WHERE count = -9",
-      ];
+      const session = new HranaSession(() => shop.box);
+      const rows = "SELECT count(*) FROM stock WHERE count = -9";
       const insert = (first: number) =>
         `${series(500)} INSERT INTO stock (sku, count, photo) SELECT 'x' || (i + ${first}), -9, randomblob(400) FROM n`;
       await session.run(

@@ -22,7 +22,8 @@ t.test("a broker can disturb a tunnel, but can neither read nor forge it", async
     return { url: broker.url, client };
   };
   const [nearPort = 0, farPort = 0] = await freePorts(2);
-  const [near, far] = [await start(nearPort), await start(farPort)];
+  const near = await start(nearPort);
+  const far = await start(farPort);
   const carried: Buffer[] = [];
   let tamper = (frame: Buffer): readonly (readonly [frame: Buffer, delayMs: number])[] => [[frame, 0]];
   for (const [from, to, topic] of [

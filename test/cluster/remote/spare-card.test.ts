@@ -10,7 +10,9 @@ function isSplit({ problems }: AgentStatus): boolean {
 t.test("two spare boxes boot before their switch ports forward", async (t) => {
   const office = await Office.open(t, "0421");
   const prepare = (name: string) => office.prepareBox("0421", name);
-  const [one, two, three] = [await prepare("till-1"), await prepare("till-2"), await prepare("till-3")];
+  const one = await prepare("till-1");
+  const two = await prepare("till-2");
+  const three = await prepare("till-3");
   // The spare cards are written before the site opens, so they are like the others.
   const spares = [await prepare("till-3"), await prepare("till-4")] as const;
   for (const box of [one, two, three]) box.start();

@@ -70,13 +70,12 @@ async function clusterOfTwo(t: Test, directory: string): Promise<readonly [Agent
 t.test("the network API requires TLS and access tokens", async (t) => {
   const directory = t.testdir();
   const [first, second] = await clusterOfTwo(t, directory);
-  const [here, there] = [await networkOf(first), await networkOf(second)];
+  const here = await networkOf(first);
+  const there = await networkOf(second);
   const create = (...args: readonly string[]): Promise<string> => operate(first, "token", "create", ...args);
-  const [reader, writer, admin] = [
-    await create("wall"),
-    await create("till-3", "--role", "writer"),
-    await create("boss", "--role", "admin"),
-  ];
+  const reader = await create("wall");
+  const writer = await create("till-3", "--role", "writer");
+  const admin = await create("boss", "--role", "admin");
   const answers: Answer[] = [];
   const asks = async (...args: Parameters<typeof ask>): Promise<Answer> => {
     const answer = await ask(...args);
@@ -128,7 +127,8 @@ t.test("the network API requires TLS and access tokens", async (t) => {
   });
 
   await t.test("the CLI sends the token", async (t) => {
-    const [tokenFile, caFile] = [join(directory, "token"), join(directory, "ca.pem")];
+    const tokenFile = join(directory, "token");
+    const caFile = join(directory, "ca.pem");
     await writeFile(tokenFile, `${writer}\n`);
     await writeFile(caFile, here.authorities ?? "");
     const sql = ["sql", "SELECT 7 AS n", "--api", there.url];
@@ -223,7 +223,9 @@ t.test("an agent can require tokens on loopback and serve a custom certificate",
   // Socket paths must be short.
   const directory = await mkdtemp(join(tmpdir(), "trivet-access-"));
   t.teardown(() => rm(directory, { recursive: true }));
-  const [certFile, keyFile, socket] = [join(directory, "c"), join(directory, "k"), join(directory, "s")];
+  const certFile = join(directory, "c");
+  const keyFile = join(directory, "k");
+  const socket = join(directory, "s");
   const { cert, key, authority } = newCertificate();
   await writeFile(certFile, cert);
   await writeFile(keyFile, key);

@@ -19,7 +19,9 @@ const POLL_MS = 500;
 async function certificateOf(agent: AgentProcess, authority: string): Promise<X509Certificate> {
   const { hostname, port } = new URL((await agent.status()).node.broker ?? "");
   const socket = connect({
-    ...{ host: hostname, port: Number(port), ca: authority },
+    host: hostname,
+    port: Number(port),
+    ca: authority,
     // The certificate names the node, not the host.
     checkServerIdentity: () => undefined,
   });

@@ -37,7 +37,8 @@ function finds(records: readonly Recorded[], text: string): boolean {
 
 t.test("a cluster with a key", async (t) => {
   const keys = t.testdir();
-  const [key, otherKey] = [join(keys, "key"), join(keys, "other-key")];
+  const key = join(keys, "key");
+  const otherKey = join(keys, "other-key");
   for (const path of [key, otherKey]) await writeFile(path, randomBytes(32).toString("hex"), { mode: 0o600 });
   // A brief CPU spike must not be mistaken for a successful attack on the leader.
   const longTimeout = ["--election-timeout-ms", "3000"];
@@ -100,7 +101,10 @@ t.test("a cluster with a key", async (t) => {
     const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
     const [http = 0, mqtt = 0] = await freePorts(2);
     const stranger = new AgentProcess({
-      ...{ name: "stranger", directory: join(cluster.directory, "stranger"), http, mqtt },
+      name: "stranger",
+      directory: join(cluster.directory, "stranger"),
+      http,
+      mqtt,
       args: ["--cluster", CLUSTER, "--key", otherKey, ...onSite],
     });
     t.teardown(() => stranger.kill());

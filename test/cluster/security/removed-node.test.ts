@@ -37,7 +37,9 @@ t.test("a node that was removed as stolen cannot rejoin with its old credentials
   const { cluster, node: met } = await first.status();
   const clusterId = cluster.id ?? "";
   const thief = await openBus("e", {
-    ...{ ...disguise, cluster: CLUSTER, listen: null },
+    ...disguise,
+    cluster: CLUSTER,
+    listen: null,
     seeds: [met.broker ?? ""],
   });
   t.teardown(() => thief.close());

@@ -15,15 +15,29 @@ import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 needPrograms("openssl");
 
-const [PIN, PASSWORD] = ["the-pin-of-the-till", "the-password-of-the-site"];
+const PIN = "the-pin-of-the-till";
+const PASSWORD = "the-password-of-the-site";
 const UPLOAD = "/objects/backup/-/part.database";
 const APP = "/objects/fleet-app/-/till";
 
 /** Each path shows something to at least one role below `admin`, or would if it leaked. */
 const PATHS = [
-  ...["/status", "/nodes", "/overview", "/score", "/metrics", "/fleet", "/settings", "/db/backup"],
-  ...["/db/backup?fmt=sql", "/objects?watch&from=0", "/objects/fleet", "/objects/fleet/-/enrolment"],
-  ...["/objects/fleet-app", "/objects/fleet-app?watch&from=0", APP, `${APP}?watch&from=0`],
+  "/status",
+  "/nodes",
+  "/overview",
+  "/score",
+  "/metrics",
+  "/fleet",
+  "/settings",
+  "/db/backup",
+  "/db/backup?fmt=sql",
+  "/objects?watch&from=0",
+  "/objects/fleet",
+  "/objects/fleet/-/enrolment",
+  "/objects/fleet-app",
+  "/objects/fleet-app?watch&from=0",
+  APP,
+  `${APP}?watch&from=0`,
   "/objects/fleet%2Dapp/-/till",
   UPLOAD,
 ];
@@ -33,7 +47,9 @@ t.test("a site with default settings", async (t) => {
   const [port = 0] = await freePorts(1);
   const { certificate, key } = await selfSigned(desk);
   const mosquitto = await Mosquitto.start({
-    ...{ port, config: "fleet", users: { "0421": PASSWORD, operator: "boss" } },
+    port,
+    config: "fleet",
+    users: { "0421": PASSWORD, operator: "boss" },
     files: { "tls.crt": certificate, "tls.key": key },
   });
   t.teardown(() => mosquitto.end());
@@ -155,7 +171,8 @@ t.test("a site with default settings", async (t) => {
   });
 
   await t.test("keeps sealed values and the broker's password out of a bug report", async (t) => {
-    const [logFile, path] = [join(desk, "agent.log"), join(desk, "report.json")];
+    const logFile = join(desk, "agent.log");
+    const path = join(desk, "report.json");
     await writeFile(logFile, agent.lines.join("\n"));
     const place = ["--data", agent.directory, "--http", new URL(agent.url).host];
     await runTrivet(["doctor", ...args, ...place, "--log-file", logFile, "--report", path]);

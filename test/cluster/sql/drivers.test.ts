@@ -103,7 +103,8 @@ await t.test("a baton gives a reader no rights", async (t) => {
     new HranaSession(() => ({
       post: (path, body) => leader.post(path, body, { authorization: `Bearer ${token}` }),
     }));
-  const [writer, reader] = [as(env.WRITER), as(env.READER)];
+  const writer = as(env.WRITER);
+  const reader = as(env.READER);
   await writer.run("BEGIN", "DELETE FROM l_line");
   reader.baton = writer.baton;
   await t.rejects(reader.run("COMMIT"), { code: "SQLITE_AUTH" });

@@ -25,7 +25,8 @@ await ask(
 );
 
 await t.test("what the client has seen is what is committed, and nobody else sees it before", async (t) => {
-  const [till, leader] = [connect(), await cluster.untilLed()];
+  const till = connect();
+  const leader = await cluster.untilLed();
   const all = "SELECT id, what, luck, at FROM sale";
   await till.run("BEGIN");
   for (const what of ["tea", "cake", "pie"]) {
@@ -188,12 +189,12 @@ await t.test(
     });
 
     const rebuild = (rows: string) => [
-      ...["PRAGMA foreign_keys = OFF", "BEGIN", "CREATE TABLE next (id INTEGER PRIMARY KEY, what, cents)"],
-      ...[
-        `INSERT INTO next SELECT id, what, 250 FROM sale WHERE ${rows}`,
-        "DROP TABLE sale",
-        "ALTER TABLE next RENAME TO sale",
-      ],
+      "PRAGMA foreign_keys = OFF",
+      "BEGIN",
+      "CREATE TABLE next (id INTEGER PRIMARY KEY, what, cents)",
+      `INSERT INTO next SELECT id, what, 250 FROM sale WHERE ${rows}`,
+      "DROP TABLE sale",
+      "ALTER TABLE next RENAME TO sale",
     ];
     await t.rejects(ask(...rebuild("id > 1"), "COMMIT"), {
       code: "SQLITE_CONSTRAINT",
@@ -220,7 +221,8 @@ await t.test(
 await t.test(
   "when the leader dies, an open transaction fails with an error that can be retried",
   async (t) => {
-    const [till, leader] = [connect(), await cluster.untilLed()];
+    const till = connect();
+    const leader = await cluster.untilLed();
     const done = connect();
     await done.run("BEGIN", "UPDATE half SET a = a");
     const { baton } = done;

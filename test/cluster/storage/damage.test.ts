@@ -228,7 +228,8 @@ t.test("damaged data is repaired automatically", async (t) => {
           return String(answer.error).includes("have no leader") ? null : answer;
         });
         t.match(refusal, {
-          ...{ status: 409, code: "two-histories" },
+          status: 409,
+          code: "two-histories",
           error: new RegExp(
             `is at entry ${lastIndex}, .*leader \\((${behind.name}|${loser.name})\\) is at entry`,
           ),
@@ -309,7 +310,8 @@ t.test("damaged data is repaired automatically", async (t) => {
     const victim = await cluster.untilLed();
     const behind = other(cluster, [victim]);
     const dead = other(cluster, [victim, behind]);
-    const [known, { lastIndex }] = [lastId, (await behind.status()).raft];
+    const known = lastId;
+    const { lastIndex } = (await behind.status()).raft;
     await behind.kill();
     while ((await victim.status()).raft.firstIndex < lastIndex + 10) await write(victim, 5);
     await dead.kill();

@@ -69,8 +69,10 @@ for (const { commit, path } of findFixtures("node.tar.gz"))
     ]);
     t.strictSame(await readStream(node), messages, "the stream");
 
-    const [missed, retained]: [string[], string[]] = [[], []];
-    const [kitchen, screen] = [await node.connect("kitchen", missed), await node.connect("screen", retained)];
+    const missed: string[] = [];
+    const retained: string[] = [];
+    const kitchen = await node.connect("kitchen", missed);
+    const screen = await node.connect("screen", retained);
     await screen.subscribeAsync("fridge/#");
     t.strictSame(
       (await untilCount(missed, messages.length)).map((message) => message.split("=")[0]),

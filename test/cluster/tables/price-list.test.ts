@@ -64,7 +64,9 @@ t.test("a list of 50,000 rows reaches three sites while their tills sell", async
   for (const site of ["0421", "0007"]) await office.until(`fleet status ${site}`, /health +ok/);
   const reader = new Reader([...big, small, late]);
   t.teardown(() => reader.end());
-  const [bigTill, smallTill, lateTill] = [new Till(big), new Till([small]), new Till([late])];
+  const bigTill = new Till(big);
+  const smallTill = new Till([small]);
+  const lateTill = new Till([late]);
   const selling = <T>(work: Promise<T>) => bigTill.during(smallTill.during(work));
   const publish = async (version: number): Promise<string> => {
     await office.write({

@@ -12,10 +12,8 @@ const OWNED = /product is read-only, because head office owns it/;
 
 t.test("published tables at two sites", async (t) => {
   const { office, trust } = await openPublisher(t, "0421", "0007", "--boxes=1");
-  const [box, north] = [
-    await office.prepareBox("0421", "till", trust),
-    await office.prepareBox("0007", "till", trust),
-  ];
+  const box = await office.prepareBox("0421", "till", trust);
+  const north = await office.prepareBox("0007", "till", trust);
   const shop = new Shop(box);
   for (const each of [box, north]) each.start();
   await office.write({ "0007.yaml": 'fleet: shop\nsite: "0007"\nlabels: { region: north }\n' });

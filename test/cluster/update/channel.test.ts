@@ -8,7 +8,8 @@ import { runTrivet } from "../../harness/run-trivet.ts";
 
 t.test("a site without an operator follows a channel", async (t) => {
   const office = await HeadOffice.open(t);
-  const [url, file] = [`${office.url}stable.json`, office.path("www/stable.json")];
+  const url = `${office.url}stable.json`;
+  const file = office.path("www/stable.json");
   const publish = (...flags: readonly string[]) => office.run("update", "publish", "www", ...flags);
   await writeFile(office.path("app"), "app");
   await office.build("till", "1", "app", "--number", "1");

@@ -14,6 +14,9 @@ export function sampleScore(): AgentScore {
   return {
     node: { id: "a1", name: "shop-1" },
     machine: "Raspberry Pi 4 Model B Rev 1.4",
-    ...{ ...computeScore(measures), mayVote: true, obstacles: [], labels: { domain: "rack-2" } },
+    ...computeScore(measures),
+    mayVote: true,
+    obstacles: [],
+    labels: { domain: "rack-2" },
   };
 }

@@ -58,7 +58,8 @@ export async function keepsItsLeader(
 ): Promise<void> {
   const leader = await cluster.untilLed();
   const { term } = (await leader.status()).raft;
-  let [isDone, longestMs] = [false, 0];
+  let isDone = false;
+  let longestMs = 0;
   const asking = until("the work is done", Infinity, async () => {
     const startMs = performance.now();
     await leader.status();

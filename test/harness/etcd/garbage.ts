@@ -11,8 +11,13 @@ import { below, createRequest, frame } from "./etcd-client.ts";
 
 export const PREFACE = Buffer.from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
 /** HTTP/2 frame types and one flag (RFC 9113, 6). */
-const [DATA, HEADERS, RST_STREAM, SETTINGS, END_HEADERS] = [0, 1, 3, 4, 4];
-const [NO_ERROR, CANCEL] = [0, 8];
+const DATA = 0;
+const HEADERS = 1;
+const RST_STREAM = 3;
+const SETTINGS = 4;
+const END_HEADERS = 4;
+const NO_ERROR = 0;
+const CANCEL = 8;
 const NUMBERS = [0, 0, 0, 1, 2, 4, -1, 2 ** 31, 2 ** 53 - 1, 2n ** 63n - 1n, -(2n ** 63n)];
 
 /** Generates nearly valid input, which gets furthest into the server. The same seed gives the same input. */

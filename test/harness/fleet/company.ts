@@ -196,7 +196,8 @@ export class Company {
 
   /** Waits until `read` resolves with `wanted`. Unless `site` is null, calls it for batches meanwhile, which only saves waiting. */
   async until<T>(site: string | null, read: () => Promise<T>, wanted: T): Promise<void> {
-    let [found, calledMs]: [unknown, number] = [undefined, performance.now() - CALL_MS / 2];
+    let found: unknown;
+    let calledMs = performance.now() - CALL_MS / 2;
     await until("head office is right", WAIT_MS, async () => {
       found = await read().catch((error: Error) => error.message);
       if (isDeepStrictEqual(found, wanted)) return true;

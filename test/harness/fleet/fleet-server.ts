@@ -61,7 +61,8 @@ export class FleetServer {
 
   /** Starts VictoriaMetrics as `metrics-labels.yml` describes, on the server's own address. Call it before `startRegistry`. Resolves with its URL. */
   async startMetrics(host: string): Promise<string> {
-    const [address, nginx] = [`${host}:8428`, join(this.#directory, "nginx.conf")];
+    const address = `${host}:8428`;
+    const nginx = join(this.#directory, "nginx.conf");
     await writeFile(nginx, (await readFile(nginx, "utf8")).replace("127.0.0.1:8428", address));
     // By default, a query ignores the last 30 seconds.
     const flags = [

@@ -25,7 +25,8 @@ export type Script = (site: string, document: FleetDocument) => Partial<FleetRep
 export async function scriptedFleet(t: Test, url: string, count: number, script: Script) {
   // The name decides which sites are in which step of a rollout, so it must be the same in every run.
   const fleet = createHash("sha256").update(t.name).digest("hex").slice(0, 16);
-  const [operator, identity] = [generateKeyPairSync("ed25519"), generateKeyPairSync("ed25519")];
+  const operator = generateKeyPairSync("ed25519");
+  const identity = generateKeyPairSync("ed25519");
   const [operatorPem, key] = [operator, identity].map(({ publicKey }) =>
     publicKey.export({ type: "spki", format: "pem" }),
   );
@@ -92,7 +93,9 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
   const run = (...args: readonly string[]) => runTrivet(args, { cwd, timeoutMs: COMMAND_MS });
   await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ ...base, apps: { till: { vat: 7 } } }));
   return {
-    ...{ cwd, documents, run },
+    cwd,
+    documents,
+    run,
     /** Clears the fleet document's topic, as a broker restart would. */
     loseDocument: () => client.publishAsync(topics.fleet, "", { retain: true, qos: 1 }),
     loseReports: () =>

@@ -239,7 +239,8 @@ export class ShopModel {
   }
 
   #correct(): Promise<void> {
-    const [some, { cents }] = [this.#raiseSome(), this.#data];
+    const some = this.#raiseSome();
+    const { cents } = this.#data;
     if (this.#rng.below(2) === 0)
       return this.#world.execute(`UPDATE sale SET ${cents} = ${cents} + 1 WHERE ${some}`);
     // Otherwise the REPLACE would delete the lines.
@@ -251,7 +252,9 @@ export class ShopModel {
 
   #changeStock(): Promise<void> {
     const { pick, below } = this.#rng;
-    const [sku, other, count] = [pick(["tea", "pie", "jam"]), pick(["tea", "bun"]), below(99)];
+    const sku = pick(["tea", "pie", "jam"]);
+    const other = pick(["tea", "bun"]);
+    const count = below(99);
     const { [sku]: had, ...rest } = this.#data.stock;
     const [stock, sql] = pick([
       [{ ...rest, [sku]: count }, `REPLACE INTO stock VALUES ('${sku}', ${count})`],
@@ -272,7 +275,8 @@ export class ShopModel {
   async #purge(): Promise<void> {
     if (this.#needsSnapshot) await this.#compare();
     // Purging the newest sales makes SQLite use their ids again.
-    const [isOld, id] = [this.#rng.below(3) === 0, this.#rng.below(this.#data.sales.length + 2)];
+    const isOld = this.#rng.below(3) === 0;
+    const id = this.#rng.below(this.#data.sales.length + 2);
     const sales = this.#data.sales.filter((sale) => sale.id < id !== isOld);
     this.#set({
       sales,
@@ -283,7 +287,9 @@ export class ShopModel {
 
   async #rebuildTable(): Promise<void> {
     if (this.#needsSnapshot) await this.#compare();
-    const [some, sale, { cents, hasTotal }] = [this.#raiseSome(), this.#addSale(), this.#data];
+    const some = this.#raiseSome();
+    const sale = this.#addSale();
+    const { cents, hasTotal } = this.#data;
     const renames = !hasTotal && this.#rng.below(2) === 0;
     this.#set({ vat: null, ...(renames && { cents: "total", hasTotal: true }) });
     this.#needsSnapshot = true;

@@ -268,7 +268,8 @@ function order<T>(one: T, other: T): number {
 }
 
 export function within<T extends { readonly key: string }>(range: KeyRange, all: readonly T[]): readonly T[] {
-  const [first, end] = [keyToString(range.key), keyToString(range.rangeEnd)];
+  const first = keyToString(range.key);
+  const end = keyToString(range.rangeEnd);
   return all.filter(({ key }) => (end === "" ? key === first : key >= first && (end === "\0" || key < end)));
 }
 

@@ -98,7 +98,8 @@ export class KvRequests {
 
   #put(key: string): PutRequest {
     const random = this.#random;
-    const [ignoreValue, ignoreLease] = [random.isTrue(0.03), random.isTrue(0.03)];
+    const ignoreValue = random.isTrue(0.03);
+    const ignoreLease = random.isTrue(0.03);
     const value = ignoreValue ? NO_BYTES : bytesOf(`v${++this.#serial}`);
     const lease = ignoreLease ? 0 : this.#maybeLease();
     return { key: bytesOf(key), value, lease, prevKv: random.isTrue(0.5), ignoreValue, ignoreLease };

@@ -7,7 +7,10 @@ export const loadEntry =
   (id: number, sequence: number, chunk: Uint8Array | null, adds = false) =>
   (index: number) =>
     commandEntry(index, {
-      ...{ kind: "load", timeMs: timeOf(index), session: { id, sequence }, chunk },
+      kind: "load",
+      timeMs: timeOf(index),
+      session: { id, sequence },
+      chunk,
       ...(adds && { adds }),
     });
 

@@ -83,7 +83,13 @@ export class ServiceTrio {
         logRetainBytes: 8 * 1024 * 1024,
         recovered: nth === 0 ? await foundCluster(log, memberIds) : recovered,
         isFounder: nth === 0,
-        ...{ onFailed, log, store, transport, clock, random, logger },
+        onFailed,
+        log,
+        store,
+        transport,
+        clock,
+        random,
+        logger,
       });
       const datastore = new LocalDatastore({ replica, transport, store, scope, clock, feedLimits });
       trio.nodes.push({

@@ -153,7 +153,8 @@ t.test("a header that announces a packet above the limit closes the connection",
 t.test("data that arrives while CONNECT is being handled is not lost", async (t) => {
   const broker = await openBroker(t);
   const subscribe = generate({
-    ...{ cmd: "subscribe", messageId: 1 },
+    cmd: "subscribe",
+    messageId: 1,
     subscriptions: [{ topic: presenceFilter(CLUSTER), qos: 0 }],
   });
   for (let round = 0; round < 30; round++) {
@@ -370,7 +371,7 @@ t.test("datagrams for the broker's own node, which bypass aedes", async (t) => {
     const bytes = Buffer.concat(
       sent.flatMap((text, nth) => (nth % 200 === 0 ? [ping, publish(text)] : publish(text))),
     );
-    for (let [at, nth] = [0, 1]; at < bytes.length; nth++) {
+    for (let at = 0, nth = 1; at < bytes.length; nth++) {
       const end = nth % 2 === 0 ? bytes.indexOf(publish("forged"), at + 1) : at + nth ** 2;
       socket.write(bytes.subarray(at, end < 0 ? undefined : end));
       at = end < 0 ? bytes.length : end;

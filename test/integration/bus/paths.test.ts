@@ -178,7 +178,8 @@ t.test("PathConfirmations", async (t) => {
   });
 });
 
-const [cipherOfA, cipherOfB] = [cipherOf("a"), cipherOf("b")];
+const cipherOfA = cipherOf("a");
+const cipherOfB = cipherOf("b");
 cipherOfA.decryptPresence(B, cipherOfB.encryptPresence(presenceMessageOf("b")));
 cipherOfB.decryptPresence(A, cipherOfA.encryptPresence(presenceMessageOf("a")));
 const ofA = { cipher: cipherOfA, onDecryptFailed: () => undefined, onHeard: () => undefined };
@@ -194,7 +195,10 @@ t.test(
     const scope = testScope(clock);
     const datagrams = new Datagrams({
       scope,
-      ...{ cluster: CLUSTER, epoch: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock },
+      cluster: CLUSTER,
+      epoch: { current: 1 },
+      limits: DEFAULT_BUS_LIMITS,
+      clock,
       counters: newBusCounters(),
       routesTo: () => routes,
       health: new PathHealth(DEFAULT_BUS_LIMITS),
@@ -225,7 +229,11 @@ t.test("Datagrams do not confirm the last one of an exchange, except on a detour
     const scope = testScope(clock);
     const datagrams = new Datagrams({
       scope,
-      ...{ cluster: CLUSTER, epoch: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
+      cluster: CLUSTER,
+      epoch: { current: 1 },
+      limits: DEFAULT_BUS_LIMITS,
+      clock,
+      counters,
       routesTo: () =>
         [0, 1].map(
           (path): Route => ({ path, send: (_, packet) => deliver(packet, path), backlogBytes: () => 0 }),
@@ -261,7 +269,11 @@ t.test("Datagrams count no drop when there is no path for a confirmation", async
   const scope = testScope(clock);
   const datagrams = new Datagrams({
     scope,
-    ...{ cluster: CLUSTER, epoch: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
+    cluster: CLUSTER,
+    epoch: { current: 1 },
+    limits: DEFAULT_BUS_LIMITS,
+    clock,
+    counters,
     routesTo: () => [],
     health: new PathHealth(DEFAULT_BUS_LIMITS),
     ...ofA,
@@ -275,7 +287,8 @@ t.test("Datagrams count no drop when there is no path for a confirmation", async
 });
 
 t.test("Datagrams keep an early one until its own sender's presence arrives", async (t) => {
-  const [cipher, sender] = [cipherOf("a"), cipherOf("b")];
+  const cipher = cipherOf("a");
+  const sender = cipherOf("b");
   const counters = newBusCounters();
   const scope = testScope();
   const datagrams = new Datagrams({

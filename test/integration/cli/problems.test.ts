@@ -46,16 +46,14 @@ function statusWith(serviceProblems: readonly Problem[]): AgentStatus {
 
 function reportOf(status: AgentStatus): Pick<FleetReport, "problems"> {
   const { problems } = buildReport({
-    ...{
-      site: "0001",
-      atS: 0,
-      etag: ETAG,
-      trusts: [],
-      clusterId: "",
-      tokenRevision: 0,
-      clusterKey: "",
-      updates: null,
-    },
+    site: "0001",
+    atS: 0,
+    etag: ETAG,
+    trusts: [],
+    clusterId: "",
+    tokenRevision: 0,
+    clusterKey: "",
+    updates: null,
     documents: { fleet: null, site: null },
     health: assessSiteHealth({ status, peers: new Map(), names: () => new Map() }, null),
     changes: status.problems.filter(isAboutChange),

@@ -60,7 +60,10 @@ t.test("Discovery stops trying the announced broker of a node that was removed",
   let tried: readonly string[] = [];
   const discovery = await Discovery.open({
     ...testContext(scopeFor(t)),
-    ...{ mode: "mdns", nodeId: nodeIdOf("b"), cluster, directory: new MemoryDirectory() },
+    mode: "mdns",
+    nodeId: nodeIdOf("b"),
+    cluster,
+    directory: new MemoryDirectory(),
     bus: {
       brokerUrl: "mqtts://127.0.0.1:11",
       peers: () => new Map(),

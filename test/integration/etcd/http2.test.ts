@@ -15,10 +15,17 @@ import { Garbage, http2Frame, PREFACE } from "../../harness/etcd/garbage.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-const [DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION] = [
-  0, 1, 3, 4, 6, 7, 8, 9,
-];
-const [END_STREAM, END_HEADERS, PADDED] = [1, 4, 8];
+const DATA = 0;
+const HEADERS = 1;
+const RST_STREAM = 3;
+const SETTINGS = 4;
+const PING = 6;
+const GOAWAY = 7;
+const WINDOW_UPDATE = 8;
+const CONTINUATION = 9;
+const END_STREAM = 1;
+const END_HEADERS = 4;
+const PADDED = 8;
 const NOTHING = Buffer.alloc(0);
 const hex = (text: string): Buffer => Buffer.from(text.replaceAll(" ", ""), "hex");
 const open = (id: number, path: string): Buffer =>

@@ -17,7 +17,9 @@ t.test("the fleet's Mosquitto limits what a site's password can store", async (t
   const [port = 0] = await freePorts(1);
   const { certificate: ca, key } = await selfSigned(t.testdir());
   const mosquitto = await Mosquitto.start({
-    ...{ port, config: "fleet", users: { "0421": "pw", operator: "pw" } },
+    port,
+    config: "fleet",
+    users: { "0421": "pw", operator: "pw" },
     files: { "tls.crt": ca, "tls.key": key },
   });
   t.teardown(() => mosquitto.end());

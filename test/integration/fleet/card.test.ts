@@ -9,7 +9,10 @@ import { runTrivet } from "../../harness/run-trivet.ts";
 
 const SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5 desk\n";
 const RELEASE = [
-  ...["install.sh", "trivet-0.1.0.tgz", "trivet_0.1.0_all.deb", "trivet-node_26.15.1+0.1.0_arm64.deb"],
+  "install.sh",
+  "trivet-0.1.0.tgz",
+  "trivet_0.1.0_all.deb",
+  "trivet-node_26.15.1+0.1.0_arm64.deb",
   ...["amd64", "arm64"].map((arch) => `trivet-kubernetes_1.34.3+0.1.0_${arch}.deb`),
 ];
 const contentOf = (name: string): string => (name === "install.sh" ? `key='${RELEASE_KEY.publicKey}'` : name);
@@ -112,12 +115,12 @@ t.test("card prepares Raspberry Pi OS, and keeps the user's own cloud-init data"
     [...RELEASE.filter((name) => !/amd64|tgz/.test(name)), "SHA256SUMS", "SHA256SUMS.sig"].sort(),
   );
   t.strictSame(Object(load(await read("bootfs/network-config"))).network.wifis.wlan0, {
-    ...{
-      addresses: ["10.0.0.5/24"],
-      routes: [{ to: "default", via: "10.0.0.1" }],
-      nameservers: { addresses: ["10.0.0.1"] },
-    },
-    ...{ optional: true, "regulatory-domain": "AT", "access-points": { "0815": { password: "12345678" } } },
+    addresses: ["10.0.0.5/24"],
+    routes: [{ to: "default", via: "10.0.0.1" }],
+    nameservers: { addresses: ["10.0.0.1"] },
+    optional: true,
+    "regulatory-domain": "AT",
+    "access-points": { "0815": { password: "12345678" } },
   });
 });
 

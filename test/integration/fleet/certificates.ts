@@ -36,9 +36,28 @@ export async function issue(directory: string, name: string, options: IssueOptio
   const path = join(directory, `certificate-${count++}`);
   await writeFile(`${path}.cnf`, `[req]\ndistinguished_name=req\n[own]\n${extensions.join("\n")}\n`);
   await promisify(execFile)("faketime", [
-    ...["-f", `${fromDay < 0 ? "" : "+"}${fromDay}d`, "openssl", "req", "-x509", "-days", "30", "-nodes"],
-    ...["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-subj", `/CN=${name}`],
-    ...["-config", `${path}.cnf`, "-extensions", "own", "-out", `${path}.crt`, "-keyout", `${path}.key`],
+    "-f",
+    `${fromDay < 0 ? "" : "+"}${fromDay}d`,
+    "openssl",
+    "req",
+    "-x509",
+    "-days",
+    "30",
+    "-nodes",
+    "-newkey",
+    "ec",
+    "-pkeyopt",
+    "ec_paramgen_curve:P-256",
+    "-subj",
+    `/CN=${name}`,
+    "-config",
+    `${path}.cnf`,
+    "-extensions",
+    "own",
+    "-out",
+    `${path}.crt`,
+    "-keyout",
+    `${path}.key`,
     ...(by === undefined ? [] : ["-CA", `${by.path}.crt`, "-CAkey", `${by.path}.key`]),
   ]);
   const certificate = await readFile(`${path}.crt`, "utf8");

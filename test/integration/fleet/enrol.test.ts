@@ -102,7 +102,8 @@ t.test("rekey replaces the secrets of a site, and forgets nothing that the site 
     "password",
     ...proxy,
   );
-  const [old, list] = [await read("secrets/0421.site"), await read("fleet.json")];
+  const old = await read("secrets/0421.site");
+  const list = await read("fleet.json");
   t.equal(old.password, " old ");
   t.match(await trivet("site", "rekey", "0421"), { code: 2, stderr: /was enrolled with --proxy/ });
   t.equal((await trivet("site", "rekey", "0421", ...proxy)).code, 0);

@@ -22,18 +22,16 @@ t.test("documents() misses none on a slow connection, because publish would over
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
   const fleet: Fleet = {
-    ...{
-      fleet: "shop",
-      broker: mosquitto.url,
-      authorities: null,
-      hasServer: false,
-      grantKey: "",
-      firstArtifactKey: "",
-      grants: [],
-      registry: null,
-      updates: null,
-      sites: {},
-    },
+    fleet: "shop",
+    broker: mosquitto.url,
+    authorities: null,
+    hasServer: false,
+    grantKey: "",
+    firstArtifactKey: "",
+    grants: [],
+    registry: null,
+    updates: null,
+    sites: {},
     operators: [String(publicKey.export({ type: "spki", format: "pem" }))],
   };
   const near = await FleetBroker.open(fleet, accessTo(mosquitto.url), null);
@@ -64,17 +62,15 @@ t.test(
     ];
     const sites = Object.fromEntries(published.map((_, nth) => [String(nth), { key }]));
     const fleet: Fleet = {
-      ...{
-        fleet: "shop",
-        broker: mosquitto.url,
-        authorities: null,
-        hasServer: false,
-        grantKey: "",
-        firstArtifactKey: "",
-        grants: [],
-        registry: null,
-        updates: null,
-      },
+      fleet: "shop",
+      broker: mosquitto.url,
+      authorities: null,
+      hasServer: false,
+      grantKey: "",
+      firstArtifactKey: "",
+      grants: [],
+      registry: null,
+      updates: null,
       operators: [],
       sites,
     };
@@ -122,15 +118,17 @@ t.test("a connection that a second login has ended names that cause", async (t) 
   const mosquitto = await Mosquitto.start({ port, users: null, more: "use_username_as_clientid true\n" });
   t.teardown(() => mosquitto.end());
   const fleet: Fleet = {
-    ...{
-      fleet: "shop",
-      broker: mosquitto.url,
-      authorities: null,
-      hasServer: false,
-      grantKey: "",
-      firstArtifactKey: "",
-    },
-    ...{ grants: [], registry: null, updates: null, sites: {}, operators: [] },
+    fleet: "shop",
+    broker: mosquitto.url,
+    authorities: null,
+    hasServer: false,
+    grantKey: "",
+    firstArtifactKey: "",
+    grants: [],
+    registry: null,
+    updates: null,
+    sites: {},
+    operators: [],
   };
   const logIn = () => FleetBroker.open(fleet, accessTo(mosquitto.url), { user: "operator", password: "-" });
   const first = await logIn();
@@ -144,18 +142,16 @@ t.test("requests fail once the broker is gone, or a rollout would wait forever",
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   const fleet: Fleet = {
-    ...{
-      fleet: "shop",
-      broker: mosquitto.url,
-      authorities: null,
-      hasServer: false,
-      grantKey: "",
-      firstArtifactKey: "",
-      grants: [],
-      registry: null,
-      updates: null,
-      sites: {},
-    },
+    fleet: "shop",
+    broker: mosquitto.url,
+    authorities: null,
+    hasServer: false,
+    grantKey: "",
+    firstArtifactKey: "",
+    grants: [],
+    registry: null,
+    updates: null,
+    sites: {},
     operators: [],
   };
   const operator = await FleetBroker.open(fleet, accessTo(mosquitto.url), null);

@@ -84,19 +84,32 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
       FleetSiteOptions,
       "stream" | "backupMs"
     >),
-    ...{ objects, clusterId: () => "c", nodeName: "n1", apply, appDirectory: null, siteFile: null, clock },
+    objects,
+    clusterId: () => "c",
+    nodeName: "n1",
+    apply,
+    appDirectory: null,
+    siteFile: null,
+    clock,
     random: { float: () => 0, bytes: (length) => new Uint8Array(length) },
     logger: { log: () => undefined },
   });
   const enrolment = {
-    ...{ ...PLACE, broker: mosquitto.url },
+    ...PLACE,
+    broker: mosquitto.url,
     operators: [operator.publicKey.export({ type: "spki", format: "pem" })],
     identity: identity.export({ type: "pkcs8", format: "pem" }),
   };
   await site.join(JSON.stringify(enrolment));
   const reconcile = (leader: string | null): void =>
     site.reconcile({
-      ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "", problems: [], boxes: [] },
+      nodeId: "n1",
+      leader,
+      voters: 1,
+      tolerates: 0,
+      agent: "",
+      problems: [],
+      boxes: [],
       statuses: new Map([["n1", site.nodeStatus]]),
     });
   await until("it belongs to the fleet", DEADLINE_MS, async () => {
@@ -251,7 +264,10 @@ t.test("a site in its fleet", async (t) => {
       const { certificate, key } = await issue(directory, "broker", { by, extensions: [SERVER] });
       const files = { "tls.crt": certificate, "tls.key": key };
       const mosquitto = await Mosquitto.start({
-        ...{ port, config: "fleet", files, users: { "0421": "pw", operator: "boss" } },
+        port,
+        config: "fleet",
+        files,
+        users: { "0421": "pw", operator: "boss" },
       });
       t.teardown(() => mosquitto.end());
       const login = { username: "operator", password: "boss", reconnectPeriod: 0 };

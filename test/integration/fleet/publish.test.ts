@@ -130,7 +130,8 @@ t.test("trivet fleet publish", async (t) => {
     const attack = async (): Promise<void> => {
       const send = (topic: string, more: Partial<FleetDocument>) =>
         client.publishAsync(topic, signDocument({ fleet: "shop", version: last, ...more }, [stolen]), {
-          ...{ retain: true, qos: 1 },
+          retain: true,
+          qos: 1,
         });
       await Promise.all([send(topics.fleet, {}), send(topics.site, { site: "0421" })]);
     };

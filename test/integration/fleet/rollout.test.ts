@@ -69,7 +69,8 @@ t.test("trivet rollout run", async (t) => {
     const problems = [
       changeProblem("an-update-is-pending", "software/till", "waiting for the update window"),
     ];
-    let [polls, isOpen] = [0, false];
+    let polls = 0;
+    let isOpen = false;
     const { run, prepare, documents } = await startWithTill(t, 10, (site, document) => {
       if (site === "0001" && JSON.stringify(document).includes("share")) polls++;
       return site === "0001" || isBase(document) || (isOpen && site !== "0010")
@@ -176,7 +177,8 @@ t.test("trivet rollout run", async (t) => {
     void t.test(
       `catches up if the broker has an older document than sites that return ${when}`,
       async (t) => {
-        let [newest, absent] = [0, 0];
+        let newest = 0;
+        let absent = 0;
         const fleet = await start(t, 1, (_, { version }) => {
           newest = Math.max(newest, version);
           if (version < newest)
@@ -505,12 +507,15 @@ t.test("trivet fleet status", async (t) => {
 
 t.test("prepareRollout() gives the pilots the new document, and the other sites the old one", async (t) => {
   const before: FleetDocument = {
-    ...{ fleet: "shop", version: 1, settings: { labels: { domain: "a", floor: "1" } } },
+    fleet: "shop",
+    version: 1,
+    settings: { labels: { domain: "a", floor: "1" } },
     apps: { till: { currency: "EUR", pin: true } },
     rules: [{ for: { site: ["0001"] }, set: { apps: { till: { currency: "SEK" } } } }],
   };
   const after: FleetDocument = {
-    ...{ ...before, settings: { labels: { domain: "b" } } },
+    ...before,
+    settings: { labels: { domain: "b" } },
     apps: { till: { currency: "USD" } },
   };
   const options = { file: "a", pilots: ["0001", "0002"], shares: [], key: privateKey, version: 2 };

@@ -40,12 +40,21 @@ function start(
   const documents: string[] = [];
   const retained: string[] = [];
   const enrolment: Enrolment = {
-    ...{ ...PLACE, password, operators: [publicKey], identity: privateKey },
-    ...{ authorities: null, certificate: null, proxy: null, backups: { url: null, keys: [] }, ...access },
+    ...PLACE,
+    password,
+    operators: [publicKey],
+    identity: privateKey,
+    authorities: null,
+    certificate: null,
+    proxy: null,
+    backups: { url: null, keys: [] },
+    ...access,
   };
   const uplink = new Uplink({
     scope: testScope(clock),
-    ...{ enrolment, clock, random: { float: () => 0, bytes: (length) => new Uint8Array(length) } },
+    enrolment,
+    clock,
+    random: { float: () => 0, bytes: (length) => new Uint8Array(length) },
     logger: { log: () => undefined },
     onDocuments: (found) =>
       documents.push(...Object.values(found).map((body) => Buffer.from(body).toString())),
@@ -90,7 +99,9 @@ t.test("an uplink reaches its broker", async (t) => {
   const listener = (port: number, ...more: readonly string[]): string =>
     [`listener ${port} 127.0.0.1`, ...more].join("\n");
   const broker = await Mosquitto.start({
-    ...{ port: secure, config: "fleet", users: { "0421": "pw", operator: "boss" } },
+    port: secure,
+    config: "fleet",
+    users: { "0421": "pw", operator: "boss" },
     files: { "tls.crt": certificate, "tls.key": key },
     more: [
       listener(plain),
@@ -152,8 +163,10 @@ t.test("an uplink reaches its broker", async (t) => {
     "with TLS": { broker: `mqtts://127.0.0.1:${secure}`, authorities },
     "in a WebSocket": { broker: `ws://127.0.0.1:${web}/mqtt` },
     "in a WebSocket with TLS and its own certificate, through a proxy": {
-      ...{ broker: `wss://127.0.0.1:${secureWeb}/mqtt`, authorities },
-      ...{ certificate: { chain: certificate, key }, proxy: proxy.url },
+      broker: `wss://127.0.0.1:${secureWeb}/mqtt`,
+      authorities,
+      certificate: { chain: certificate, key },
+      proxy: proxy.url,
     },
   };
   for (const [name, access] of Object.entries(ways))

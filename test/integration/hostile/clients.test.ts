@@ -123,9 +123,13 @@ function uplink(access: (host: string) => Partial<BrokerAccess>): Client {
     };
     const link = new Uplink({
       enrolment: { ...PLACE, ...login, ...DIRECT, broker: "mqtt://broker.test:1883", ...access(server.host) },
-      ...{ clock, scope: testScope(hasty), logger: { log: ignore } },
+      clock,
+      scope: testScope(hasty),
+      logger: { log: ignore },
       random: { float: () => 0, bytes: (length) => new Uint8Array(length) },
-      ...{ onDocuments: ignore, onTooLarge: ignore, onReportRequested: ignore },
+      onDocuments: ignore,
+      onTooLarge: ignore,
+      onReportRequested: ignore,
     });
     await untilSurvived(server).finally(() => link.close(true));
   };

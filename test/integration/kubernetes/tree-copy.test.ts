@@ -28,7 +28,8 @@ function open(t: Test) {
   const sh = (cwd: string, script: string) =>
     execFileSync("bash", ["-ec", script], { cwd, encoding: "latin1" });
   t.teardown(() => sh(tmpdir(), `rm -rf ${directory}`));
-  const [source, target] = [join(directory, "source"), join(directory, "target")];
+  const source = join(directory, "source");
+  const target = join(directory, "target");
   sh(directory, "mkdir source outside; echo secret > outside/file");
   return { source, target, sh, copy: new TreeCopy(source, target) };
 }
@@ -122,7 +123,8 @@ t.test("a tree that is too much work is refused, until the pod has cleaned up", 
 
 t.test("a lease on a file does not hold up a pass", async (t) => {
   const { source, copy } = open(t);
-  const [F_SETLEASE, F_WRLCK] = [1024, 1];
+  const F_SETLEASE = 1024;
+  const F_WRLCK = 1;
   const script = `$SIG{IO} = "IGNORE"; open F, ">file"; fcntl F, ${F_SETLEASE}, ${F_WRLCK} or die; syswrite STDOUT, "go"; <STDIN>`;
   const pod = spawn("perl", ["-e", script], { cwd: source });
   t.teardown(() => void pod.kill());

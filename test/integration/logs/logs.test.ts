@@ -51,10 +51,8 @@ t.test("splitLines() splits only at line feeds, and bounds a line", async (t) =>
 });
 
 t.test("mergeLines() leaves no hidden gap before a result that was cut", async (t) => {
-  const [quiet, noisy] = [
-    [line(1), line(8)],
-    [line(7), line(9)],
-  ];
+  const quiet = [line(1), line(8)];
+  const noisy = [line(7), line(9)];
   t.strictSame(
     mergeLines(
       [
@@ -133,7 +131,8 @@ t.test("grep()", async (t) => {
 });
 
 t.test("pruneLogs() takes from the noisy container of the noisy app, and deletes old files", async (t) => {
-  const [directory, nowMs] = [t.testdir({ "notes.tgz": "a stray file" }), Date.now()];
+  const directory = t.testdir({ "notes.tgz": "a stray file" });
+  const nowMs = Date.now();
   const add = (name: string, bytes: number, ageMs: number): void => {
     const path = write(join(directory, name), "x".repeat(bytes));
     utimesSync(path, new Date(nowMs - ageMs), new Date(nowMs - ageMs));
@@ -176,7 +175,10 @@ t.test("toTarget() gives the site's login only to the fleet's server, over TLS",
   for (const url of ["http://hq/write", "https://other/write"])
     t.has(to(url), { login: null, authorities: null });
   t.strictSame(to("https://ana:a%20b@other/write?a=1,2"), {
-    ...{ url: "https://other/write?a=1%2c2", site: "0421", login: { user: "ana", password: "a b" } },
-    ...{ authorities: null, proxy: "http://a:b%2cc@proxy:3128/" },
+    url: "https://other/write?a=1%2c2",
+    site: "0421",
+    login: { user: "ana", password: "a b" },
+    authorities: null,
+    proxy: "http://a:b%2cc@proxy:3128/",
   });
 });

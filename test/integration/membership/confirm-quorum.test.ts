@@ -117,7 +117,8 @@ testConfirming(
           return applied;
         },
       },
-      ...{ leadership, raft },
+      leadership,
+      raft,
     };
     const counting = async () => ++asked > 0;
     await t.rejects(confirmQuorum({ replica: slow, census: counting, clock }, C, TIMEOUT_MS), {

@@ -29,16 +29,16 @@ const LAST = { kind: "noop", index: 2, term: 1 } as const;
 
 async function openBus(t: Test, identity: BusOptions["identity"], seeds: readonly Bus[] = []): Promise<Bus> {
   const bus = await openTestBus({
-    ...{
-      cluster: "storage",
-      nodeId: nodeIdOfKey(publicKeyOf(identity)),
-      identity,
-      epoch: 1,
-      keepEpoch: async () => undefined,
-      listen: { host: "127.0.0.1", port: 0 },
-    },
+    cluster: "storage",
+    nodeId: nodeIdOfKey(publicKeyOf(identity)),
+    identity,
+    epoch: 1,
+    keepEpoch: async () => undefined,
+    listen: { host: "127.0.0.1", port: 0 },
     seeds: seeds.map((seed) => seed.brokerUrl ?? ""),
-    ...{ clock, random, logger },
+    clock,
+    random,
+    logger,
   });
   t.teardown(() => bus.close());
   return bus;
@@ -123,7 +123,12 @@ async function reopen(t: Test, path: string) {
   const stop = new AbortController();
   const opening = openOrRepairStorage({
     open: () => storage.open(),
-    ...{ data, bus, clock, random, logger, signal: stop.signal },
+    data,
+    bus,
+    clock,
+    random,
+    logger,
+    signal: stop.signal,
     onDamage: (damage) => {
       state.damage = damage;
     },

@@ -47,10 +47,8 @@ t.test("a site writes only its own series, and nobody else writes or reads any",
     const sent = request(registry, { method: "POST", path, auth, ca, agent: false });
     return (await responseTo(sent.end(encodeWrite(labels)), Infinity)).resume().statusCode;
   };
-  const [site, login] = [
-    ["site", "0421"],
-    ["trivet_login", "0421"],
-  ] as const;
+  const site = ["site", "0421"] as const;
+  const login = ["trivet_login", "0421"] as const;
   const padding = Array.from({ length: 50 }, (_, nth) => [`pad${nth}`, "x"] as const);
   const forgeries: readonly Labels[] = [
     [],

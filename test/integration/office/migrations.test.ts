@@ -43,7 +43,8 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
     };
 
     await t.test("a column that a pilot site renames keeps its name at head office", async (t) => {
-      const [pilot, other] = [await open(t, "sale"), await open(t, "sale")];
+      const pilot = await open(t, "sale");
+      const other = await open(t, "sale");
       const restore = await pilot.backUp();
       await run(pilot, "ALTER TABLE sale RENAME COLUMN total TO amount", "INSERT INTO sale VALUES (3, 1, 0)");
       const restoreRenamed = await pilot.backUp();

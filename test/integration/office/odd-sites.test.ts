@@ -36,7 +36,9 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         more: Partial<Batch> = {},
       ): Promise<Receipt | undefined> => {
         const messages = payloads.map((payload) => ({
-          ...{ id: ++last, at: Number.MAX_SAFE_INTEGER, topic: `$rows/${table}` },
+          id: ++last,
+          at: Number.MAX_SAFE_INTEGER,
+          topic: `$rows/${table}`,
           text: typeof payload === "string" ? payload : JSON.stringify(payload),
         }));
         const batch = { ...USUAL, ...header, last, messages, ...more };
@@ -188,7 +190,8 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
     });
 
     await t.test("a site may create only so many tables and columns", async (t) => {
-      const [many, wide] = [siteOf("many", {}, 60_000), siteOf("wide", {}, 60_000)];
+      const many = siteOf("many", {}, 60_000);
+      const wide = siteOf("wide", {}, 60_000);
       for (let nth = 1; nth <= 100; nth++) await many(`t${nth}`, [reset("id")]);
       t.match(await many("t101", [reset("id")]), { problem: /t101, because this site has created too many/ });
       await rows("UPDATE trivet_stream SET created_tables = 0, created_columns = 0 WHERE site = 'many'");
@@ -361,7 +364,9 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
 
     await t.test("a row that a REPLACE has removed is not kept as purged", async (t) => {
       await siteOf("retried", { keepPurged: ["sale"] })("sale", [
-        ...[reset("id", "cents"), put("insert", 1, 5), put("insert", 2, 5)],
+        reset("id", "cents"),
+        put("insert", 1, 5),
+        put("insert", 2, 5),
         { op: "delete", key: { id: 1 }, replaced: true },
       ]);
       t.strictSame(await rows("SELECT id FROM sale WHERE site = 'retried'"), ["2"]);
@@ -417,7 +422,8 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
 
     if (engine === "PostgreSQL")
       await t.test("a long query delays only the sites that add a column", async (t) => {
-        const [adder, seller] = [siteOf("adder"), siteOf("seller")];
+        const adder = siteOf("adder");
+        const seller = siteOf("seller");
         for (const send of [adder, seller]) await send("sale", [reset("id", "cents")]);
         await store.read(async ({ query }) => {
           await query("SELECT count(*) FROM sale");
@@ -539,7 +545,8 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       ];
       await sites[0]?.("fuzz", honest, { keepPurged: ["fuzz"] });
       await delay(2);
-      const [before, sinceMs] = [await dump(), Date.now()];
+      const before = await dump();
+      const sinceMs = Date.now();
       await t.resolves(
         fc.assert(property, { numRuns: parameter("RUNS", 150), seed: SEED, endOnFailure: true }),
       );
@@ -628,10 +635,8 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
             [{ site, keys: { keyId, replaced: [] }, batch: { ...USUAL, messages: [], ...more } }],
             60_000,
           );
-        const [first, second] = [
-          changesOf("sale", 1, [put("insert", 1, 5)]),
-          changesOf("sale", 2, [put("insert", 2, 5)]),
-        ];
+        const first = changesOf("sale", 1, [put("insert", 1, 5)]);
+        const second = changesOf("sale", 2, [put("insert", 2, 5)]);
         const previous = { timeline: "a", id: 1 };
         for (const [site, claim] of [
           ["jumped", { last: 2 ** 40 - 1 }],

@@ -42,7 +42,8 @@ t.test("the documentation site", async (t) => {
     found(html, /<[^<>]*\b(?:href|src|srcset)="([^"]+)"/g).flatMap((link) => {
       const url = new URL(link, pathToFileURL(path));
       if (url.protocol !== "file:") return [];
-      const [target, anchor] = [fileURLToPath(url), decodeURIComponent(url.hash.slice(1))];
+      const target = fileURLToPath(url);
+      const anchor = decodeURIComponent(url.hash.slice(1));
       const isAlive = anchor === "" ? existsSync(target) : pages.get(target)?.includes(` id="${anchor}"`);
       return isAlive ? [] : [`${path.slice(site.length + 1)}: ${link}`];
     }),

@@ -17,7 +17,8 @@ import { DEADLINE_MS, until } from "../../harness/until.ts";
 const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
 
 const trio = await ServiceTrio.start(t);
-const [leader, follower] = [trio.get(0), trio.get(1)];
+const leader = trio.get(0);
+const follower = trio.get(1);
 
 function outcomeOf(write: Promise<CommandResult>): Promise<string | undefined> {
   return write.then(
@@ -111,7 +112,8 @@ for (const [role, node] of Object.entries({ leader, follower })) {
 
   t.test(`at the ${role}, a short deadline does not cut off the other writes in its entry`, async (t) => {
     leader.replica.pauseStoring();
-    const [hasty, patient] = [run(node, insert(1), 500), run(node, insert(2))];
+    const hasty = run(node, insert(1), 500);
+    const patient = run(node, insert(2));
     t.equal(await hasty, "timeout");
     leader.replica.resumeStoring();
     t.equal(await patient, "changed");
@@ -209,10 +211,8 @@ t.test(
 
 t.test("a short deadline at a follower does not cost the other writes their large results", async (t) => {
   leader.replica.pauseStoring();
-  const [hasty, patient] = [
-    run(follower, insert(1), 300),
-    run(follower, `${insert(2)} RETURNING zeroblob(5000)`),
-  ];
+  const hasty = run(follower, insert(1), 300);
+  const patient = run(follower, `${insert(2)} RETURNING zeroblob(5000)`);
   t.equal(await hasty, "timeout");
   leader.replica.resumeStoring();
   t.equal(await patient, "rows");
@@ -231,10 +231,8 @@ t.test(
         DEADLINE_MS,
         async () => leader.replica.proposer.hasPendingProposals || null,
       );
-      const [hasty, patient] = [
-        run(node, "INSERT INTO t SELECT 2", 300),
-        run(node, "INSERT INTO t SELECT 3"),
-      ];
+      const hasty = run(node, "INSERT INTO t SELECT 2", 300);
+      const patient = run(node, "INSERT INTO t SELECT 3");
       t.equal(await hasty, node === leader ? "store-busy" : "timeout");
       // Let the deadline pass on the leader too, which received the write slightly later.
       await run(leader, "INSERT INTO t SELECT 4", 300);

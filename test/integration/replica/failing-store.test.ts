@@ -16,7 +16,8 @@ const LARGE = "INSERT INTO t (a, b) VALUES (10, zeroblob(9000000))";
 
 t.test("if the disk of the leader fails during a dry run, the next leader runs the write", async (t) => {
   const trio = await ServiceTrio.start(t, { faultyWorker });
-  const [leader, follower] = [trio.get(0), trio.get(1)];
+  const leader = trio.get(0);
+  const follower = trio.get(1);
   const execute = (sql: string) => follower.sql.execute([{ sql, parameters: [] }], OPTIONS);
   await execute("CREATE TABLE t (a, b)");
 

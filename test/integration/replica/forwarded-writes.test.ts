@@ -20,7 +20,8 @@ const insert = (id: number): readonly SqlStatement[] => [
 ];
 
 const trio = await ServiceTrio.start(t);
-const [leader, follower] = [trio.get(0), trio.get(1)];
+const leader = trio.get(0);
+const follower = trio.get(1);
 await follower.sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
 
 async function count(id: number): Promise<unknown> {
@@ -161,7 +162,8 @@ t.test("a request that the leader keeps refusing immediately is retried until it
 
 t.test("a write that waits for an election needs a session only if another node wins", async (t) => {
   const trio = await ServiceTrio.start(t);
-  const [gone, ...others] = [trio.get(0), trio.get(1), trio.get(2)];
+  const gone = trio.get(0);
+  const others = [trio.get(1), trio.get(2)];
   await gone.sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
   for (const { sql } of others)
     await runQuery(sql, [{ sql: "SELECT 1", parameters: [] }], {

@@ -101,7 +101,13 @@ export class MemberSet {
       disk: { poll: async () => null, watermarkBytes: 0 },
       isFounder: voters !== null,
       onFailed: (error) => this.failures.push(error),
-      ...{ recovered, log, store, transport, clock, random, logger },
+      recovered,
+      log,
+      store,
+      transport,
+      clock,
+      random,
+      logger,
     });
     const member: RunningMember = {
       memberId,

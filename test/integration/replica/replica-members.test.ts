@@ -29,7 +29,8 @@ testMembers("two members without a replica do not pass leadership back and forth
 
 testMembers("a quarantined member stops sending its snapshot", async (t, members) => {
   await members.write("a", 1, 120);
-  const [source, { replica }] = [members.get("a").replica, members.get("c")];
+  const source = members.get("a").replica;
+  const { replica } = members.get("c");
   members.network.alterAnswer = (method, body) => {
     if (method !== "snapshot/read" || source.status().replicaFault !== null) return body;
     t.ok(source.snapshots.server.heldIndex, "it has begun to send");

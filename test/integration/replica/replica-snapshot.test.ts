@@ -168,8 +168,10 @@ testMembers(
 testMembers("a member without a replica stops accepting entries at the log's limit", async (t, members) => {
   const { replica, memberId } = members.get("c");
   // Write more than the log's limit plus what can be in flight to a member (1 MiB).
-  const [rows, rowBytes] = [60, 30_000];
-  let [mayFetch, written] = [false, 0];
+  const rows = 60;
+  const rowBytes = 30_000;
+  let mayFetch = false;
+  let written = 0;
   members.network.alterAnswer = (method, body) =>
     method === "snapshot/open" && !mayFetch ? new Uint8Array(0) : body;
   replica.snapshots.quarantine("diverged");
@@ -201,7 +203,8 @@ testMembers(
   "a member with a slow database stops accepting entries at the log's limit",
   async (t, members) => {
     const { replica } = members.get("c");
-    const [rows, rowBytes] = [60, 30_000];
+    const rows = 60;
+    const rowBytes = 30_000;
     let resume = (): void => undefined;
     const held = new Promise<void>((resolve) => {
       resume = resolve;
@@ -236,7 +239,9 @@ testMembers("a leader with a slow database stops accepting writes at the log's l
   });
   members.applyAfter("a", held);
   // The callers time out quickly, while the followers keep committing.
-  const [rows, rowBytes, atOnce] = [40, 30_000, 8];
+  const rows = 40;
+  const rowBytes = 30_000;
+  const atOnce = 8;
   const ended: unknown[] = [];
   for (let id = 1; id <= rows; id += atOnce) {
     const writes = Array.from({ length: atOnce }, (_, nth) => members.tryWrite("a", id + nth, rowBytes, 100));

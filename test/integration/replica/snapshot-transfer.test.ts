@@ -23,7 +23,8 @@ import { MemberSet, RETAIN_BYTES, testMembers } from "./member-set.ts";
 
 const BOUND_BYTES = 4 * RETAIN_BYTES;
 /** Each row is smaller than the retained log. Together they make a snapshot of about 40 chunks. */
-const [ROWS, ROW_BYTES] = [100, 20_000];
+const ROWS = 100;
+const ROW_BYTES = 20_000;
 
 /** Sends a request to "a" from a node that runs no replica. */
 function request(members: MemberSet, from: string, method: string, body: Uint8Array): Promise<Uint8Array> {
@@ -86,7 +87,9 @@ testMembers("several waiting members all catch up while clients write at full sp
   const learners = letters.map(MemberSet.memberId);
   await leader.members.change({ voters: ["a", "b", "c"].map(MemberSet.memberId), learners }, DEADLINE_MS);
   const { lastIndex } = leader.status();
-  let [written, logBytesMax, isDone] = [ROWS, 0, false];
+  let written = ROWS;
+  let logBytesMax = 0;
+  let isDone = false;
   leader.onApplied(() => {
     logBytesMax = Math.max(logBytesMax, leader.status().logBytes);
   });

@@ -58,7 +58,8 @@ const REBUILD = [
   "DROP TABLE till",
   "ALTER TABLE new_till RENAME TO till",
 ];
-const [OFF, ON] = ["PRAGMA foreign_keys=OFF", "PRAGMA foreign_keys=ON"];
+const OFF = "PRAGMA foreign_keys=OFF";
+const ON = "PRAGMA foreign_keys=ON";
 const COUNTS = "SELECT (SELECT count(*) FROM till), (SELECT count(*) FROM sale)";
 
 t.test("a dump that clears the sequences of dropped tables loads", async (t) => {
@@ -98,7 +99,8 @@ t.test("recreating a table with foreign keys off keeps the rows that reference i
   await requireDone(t, SHOP);
   const lost = REBUILD.map((sql) => sql.replace("FROM till", "FROM till WHERE id = 1"));
   t.match(await send([...lost, "SELECT 1"], { transaction: true }), {
-    ...{ length: 4, 3: { code: "constraint", message: /rowid 3 in .*foreign key: till/ } },
+    length: 4,
+    3: { code: "constraint", message: /rowid 3 in .*foreign key: till/ },
   });
   t.match(await send([...lost, "SELECT 1"]), { length: 5, 3: { code: "constraint" }, 4: { code: "undone" } });
   t.match(await send(["INSERT INTO sale VALUES (4, 9)"]), [{ code: "constraint" }], "keys are checked again");
@@ -121,7 +123,8 @@ t.test("dropping a table on its own does not delete rows of other tables", async
   ]);
   const oldWay = [
     "ALTER TABLE till RENAME TO old_till",
-    ...["CREATE TABLE till (id INTEGER PRIMARY KEY, name TEXT)", "INSERT INTO till SELECT * FROM old_till"],
+    "CREATE TABLE till (id INTEGER PRIMARY KEY, name TEXT)",
+    "INSERT INTO till SELECT * FROM old_till",
     "DROP TABLE old_till",
   ];
   t.match((await send(oldWay)).at(-1), {

@@ -30,10 +30,8 @@ t.test("AccessTokens knows the valid tokens on every node", async (t) => {
       }
     });
 
-  const [till, wall] = [
-    await second.create({ name: "till", role: "writer" }),
-    await first.create({ name: "wall", role: "reader" }),
-  ];
+  const till = await second.create({ name: "till", role: "writer" });
+  const wall = await first.create({ name: "wall", role: "reader" });
   await untilRole(till, "writer");
   await untilRole(wall, "reader");
   t.equal(second.findForApi(`${till.slice(0, -1)}!`), null, "a malformed token");

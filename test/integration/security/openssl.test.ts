@@ -11,7 +11,8 @@ import { needPrograms } from "../../harness/programs.ts";
 needPrograms("openssl");
 
 const run = promisify(execFile);
-const [KEY, OTHER_KEY] = [Buffer.alloc(32, 7), Buffer.alloc(32, 8)];
+const KEY = Buffer.alloc(32, 7);
+const OTHER_KEY = Buffer.alloc(32, 8);
 const CLUSTER = "shops";
 const DAY_MS = 24 * 3_600_000;
 

@@ -78,7 +78,8 @@ t.test("a client's session guards its write in whichever batch it arrives", asyn
   const node = await createNode(t);
   await node.applyNext(sessionEntry);
   const guarded = (id: number): SqlWrite => sqlWrite([insert("NULL")], false, { id, sequence: 1 });
-  const [id, plain] = [node.store.applied.index, sqlWrite([insert("NULL")])];
+  const id = node.store.applied.index;
+  const plain = sqlWrite([insert("NULL")]);
   t.strictSame(outcomesOf(await apply(node, [guarded(id), guarded(99), guarded(id)])), [
     "changed",
     "session-expired",

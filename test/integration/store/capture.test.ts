@@ -83,7 +83,8 @@ class Replay {
 
   add({ id, topic, payload }: Message): void {
     if (id !== ++this.last) throw new Error(`message ${id} follows ${this.last - 1}`);
-    const [table, { op, key, row, column, value }] = [topic.replace("$rows/", ""), JSON.parse(payload)];
+    const table = topic.replace("$rows/", "");
+    const { op, key, row, column, value } = JSON.parse(payload);
     const rows = this.#tables.get(table);
     const keyOf = (from: Row): string => JSON.stringify(Object.keys(key).map((column) => from[column]));
     if (op === "reset") {
@@ -117,7 +118,8 @@ async function rowsOf(node: StoreNode, table: string): Promise<readonly string[]
 for (let seed = 1; seed <= SEEDS; seed++)
   t.test(`replaying the stream gives the tables, on every node: seed ${seed}`, async (t) => {
     const rng = seededRng(seed);
-    const [node, other] = [await capturing(t, SCHEMA, ...TABLES), await capturing(t, SCHEMA, ...TABLES)];
+    const node = await capturing(t, SCHEMA, ...TABLES);
+    const other = await capturing(t, SCHEMA, ...TABLES);
     const replay = new Replay();
     const apply = async (create: (index: number) => StoreEntry, isSkipped = false): Promise<void> => {
       const result = await node.applyNext(create);
@@ -136,7 +138,8 @@ for (let seed = 1; seed <= SEEDS; seed++)
       for (const table of [...replay.stale]) await apply(streamEntry({ kind: "scan", table }));
       replay.stale.clear();
       for (const table of TABLES) {
-        const [found, wanted] = [replay.rowsOf(table), await rowsOf(node, table)];
+        const found = replay.rowsOf(table);
+        const wanted = await rowsOf(node, table);
         if (!isDeepStrictEqual(found, wanted))
           return void t.strictSame(found, wanted, `${table} after ${statements.join("; ")}`);
       }

@@ -192,13 +192,26 @@ t.test("no number in a request can crash a node", async (t) => {
   for (let step = 0; step < 600; step++) {
     const range = {
       ...RANGE_REQUEST.decode(new Uint8Array(0)),
-      ...{ key: key(), rangeEnd: rangeEnd(), limit: any(), revision: rare() },
-      ...{ sortOrder: rare(), sortTarget: rare(), minModRevision: rare(), maxCreateRevision: rare() },
+      key: key(),
+      rangeEnd: rangeEnd(),
+      limit: any(),
+      revision: rare(),
+      sortOrder: rare(),
+      sortTarget: rare(),
+      minModRevision: rare(),
+      maxCreateRevision: rare(),
     };
     const put = { ...PUT_REQUEST.decode(new Uint8Array(0)), key: key(), lease: rare() };
     const compare = {
-      ...{ key: key(), rangeEnd: rangeEnd(), result: any(), target: any(), value: key() },
-      ...{ version: any(), createRevision: any(), modRevision: any(), lease: any() },
+      key: key(),
+      rangeEnd: rangeEnd(),
+      result: any(),
+      target: any(),
+      value: key(),
+      version: any(),
+      createRevision: any(),
+      modRevision: any(),
+      lease: any(),
     };
     const both = [
       { ...NO_OPERATION, range },
@@ -364,7 +377,8 @@ t.test("the keys that a transaction counts or undoes are limited, like those tha
 t.test("the largest deletion that is allowed is no more work than writing its keys was", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  const [count, value] = [65_536, new Uint8Array(240)];
+  const count = 65_536;
+  const value = new Uint8Array(240);
   const atStart = process.cpuUsage();
   for (let first = 0; first < count; first += 128) {
     // Write the keys out of order, so that each deletion changes a different page.

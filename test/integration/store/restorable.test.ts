@@ -116,18 +116,35 @@ async function openSite(t: Test) {
 const table = fc.constantFrom("p", "c", '"v w"', "f");
 const column = fc.constantFrom("a", '"b"', '"left"');
 const value = fc.constantFrom(
-  ...["NULL", "1", "2", "'1'", "2.5", "9e999", "-9223372036854775808", "'tea'", `'{"x":1}'`],
-  ...["x'00ff'", "CAST(x'41ff00' AS TEXT)", "zeroblob(9000)"],
+  "NULL",
+  "1",
+  "2",
+  "'1'",
+  "2.5",
+  "9e999",
+  "-9223372036854775808",
+  "'tea'",
+  `'{"x":1}'`,
+  "x'00ff'",
+  "CAST(x'41ff00' AS TEXT)",
+  "zeroblob(9000)",
 );
 const kind = fc.constantFrom(
-  ...["", "TEXT", "INT", "REAL NOT NULL DEFAULT 1", "ANY UNIQUE", "TEXT COLLATE NOCASE", "TEXT DEFAULT 5"],
-  ...[
-    "INT REFERENCES p",
-    "INT REFERENCES p (a) ON DELETE CASCADE",
-    "ANY REFERENCES gone",
-    "INT CHECK (a <> 2)",
-  ],
-  ...["INT AS (a * 2) STORED", "INT AS (a || 'x')", "TEXT AS (a ->> 'x')", "TEXT AS (nullif(a, 1)) NOT NULL"],
+  "",
+  "TEXT",
+  "INT",
+  "REAL NOT NULL DEFAULT 1",
+  "ANY UNIQUE",
+  "TEXT COLLATE NOCASE",
+  "TEXT DEFAULT 5",
+  "INT REFERENCES p",
+  "INT REFERENCES p (a) ON DELETE CASCADE",
+  "ANY REFERENCES gone",
+  "INT CHECK (a <> 2)",
+  "INT AS (a * 2) STORED",
+  "INT AS (a || 'x')",
+  "TEXT AS (a ->> 'x')",
+  "TEXT AS (nullif(a, 1)) NOT NULL",
 );
 const key = fc.constantFrom("a", "a ANY PRIMARY KEY", "a INTEGER PRIMARY KEY AUTOINCREMENT", "a TEXT UNIQUE");
 

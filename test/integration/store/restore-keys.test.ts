@@ -177,7 +177,8 @@ await t.test("a second load that starts meanwhile never leaves a partial restore
   for (const only of ["etcd", "sql"] as const) {
     await stray(node);
     const before = await contentOf(node);
-    const [steps, other] = [await planRestore(node), await planRestore(node, only)];
+    const steps = await planRestore(node);
+    const other = await planRestore(node, only);
     await run(node, [...steps.slice(0, -1), ...other.slice(0, 1), ...steps.slice(-1)]);
     t.strictSame(await contentOf(node), only === "etcd" ? before : saved);
   }

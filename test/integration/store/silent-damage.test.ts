@@ -146,7 +146,8 @@ t.test("a bit that flips in the write-ahead log is found before it gets into the
 });
 
 t.test("a snapshot from another node comes with its page checksums", async (t) => {
-  const [source, target] = [await makeFiles(t), await mkdtemp(join(tmpdir(), "trivet-silent-"))];
+  const source = await makeFiles(t);
+  const target = await mkdtemp(join(tmpdir(), "trivet-silent-"));
   t.teardown(() => rm(target, { recursive: true }));
   const from = await openFiles(t, source);
   const to = await openFiles(t, target);
@@ -196,7 +197,8 @@ t.test("databases whose damage is accepted are served as snapshots unchanged", a
 });
 
 t.test("damage is forgotten once the databases are replaced", async (t) => {
-  const [source, target] = [await makeFiles(t), await makeFiles(t)];
+  const source = await makeFiles(t);
+  const target = await makeFiles(t);
   await flipInRow(target);
   const from = await openFiles(t, source);
   await from.store.apply([entry(3, ["UPDATE t SET b = b || '!'"])]);

@@ -69,7 +69,8 @@ t.test("a store with a hung disk counts as silent until it resumes, even if call
 t.test("opening a store has no timeout", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-store-"));
   t.teardown(() => rm(directory, { recursive: true }));
-  const [pipe, faults] = [join(directory, "pipe"), join(directory, "faults")];
+  const pipe = join(directory, "pipe");
+  const faults = join(directory, "faults");
   await promisify(execFile)("mkfifo", [pipe]);
   await writeFile(faults, "hang");
   const clock = new ManualClock();

@@ -35,11 +35,9 @@ function configure(node: StoreNode, limits: Partial<StreamLimits>): Promise<unkn
   return node.applyNext(streamEntry({ kind: "configure", tables: null, ...STREAM_LIMITS, ...limits }));
 }
 
-const [FRIDGE, KITCHEN, ANYONE] = [
-  { name: "fridge", share: 25 },
-  { name: "kitchen", share: 25 },
-  { name: "", share: 100 },
-] as const;
+const FRIDGE = { name: "fridge", share: 25 } as const;
+const KITCHEN = { name: "kitchen", share: 25 } as const;
+const ANYONE = { name: "", share: 100 } as const;
 const as = (account: Account, step: StreamStep): StreamStep => ({ ...step, account }) as StreamStep;
 
 function message(topic: string, bytes = 1, isRetained = false): NewMessage {
@@ -170,7 +168,8 @@ t.test("no device's message pushes an unsent sale out of the stream", async (t) 
         assert.match(await step(node, 0, as(each.account, publish(message("d", each.bytes)))), /^done/);
       }
       const { unsentBytes, outboxBytes, bytes, compactedRevision, revision } = node.store.stream;
-      const [from, own] = [Math.max(position, deleted), await ownAfter(node, position)];
+      const from = Math.max(position, deleted);
+      const own = await ownAfter(node, position);
       if (own.deleted > from) assert.ok(sum(sales.slice(from)) > limitBytes, "a sale was displaced");
       deleted = own.deleted;
       const kept = sales.flatMap((size, nth) =>
@@ -288,7 +287,9 @@ t.test("retained messages have a limit, and can always be replaced or removed", 
 t.test("readers have limits, and reaching them locks nobody out", async (t) => {
   const node = await capturing(t, ["SELECT 1"]);
   const save = (account: Account, name: string, owner: number, bytes: number): StreamStep => ({
-    ...{ kind: "commit", account, messages: [] },
+    kind: "commit",
+    account,
+    messages: [],
     reader: { name, owner, position: 0, lifeMs: WEEK_MS + owner, isAbsent: true, state: Buffer.alloc(bytes) },
   });
   const enter = (account: Account, ...names: readonly string[]) =>
@@ -338,11 +339,21 @@ t.test("a will is published once, unless its client comes back in time", async (
     brokers: readonly string[],
     isFresh = false,
   ): StreamStep => ({
-    ...{ kind: "open", name, isFresh, position: 0, lifeMs: WEEK_MS, account: FRIDGE, brokers },
+    kind: "open",
+    name,
+    isFresh,
+    position: 0,
+    lifeMs: WEEK_MS,
+    account: FRIDGE,
+    brokers,
     will: { broker, connection: 1, message: message(name), graceMs: 60_000 },
   });
   const release = (name: string, broker: string, afterMs: number | null): StreamStep => ({
-    ...{ kind: "release", name, broker, connection: 1, afterMs },
+    kind: "release",
+    name,
+    broker,
+    connection: 1,
+    afterMs,
   });
   const sweep = (laterMs: number, ...brokers: readonly string[]) =>
     step(node, laterMs, { kind: "sweep", brokers, revoked: [] });

@@ -295,7 +295,9 @@ t.test("a backup records its position, and a restore or a recovery begins a time
     await node.applyNext((index) => ({ index, term: 1, command: null, configuration: Buffer.from(member) }));
     return node;
   };
-  const [node, blank, path] = [await found("a"), await found("b"), join(t.testdir(), "backup.db")];
+  const node = await found("a");
+  const blank = await found("b");
+  const path = join(t.testdir(), "backup.db");
   await node.execute([SALE]);
   await node.store.backUp(`${path}-early`, { format: "database", leaveBytes: 0 });
   await node.applyNext(streamEntry({ kind: "capture", table: "sale", isOn: true }));

@@ -110,7 +110,8 @@ export class ClusterWatch {
   readAsked(leader: Pick<Standing, "id" | "configuration">): () => void {
     const { id } = leader;
     const isAlone = (): boolean => hasQuorum(leader.configuration, (voter) => voter === id);
-    const [before, wasAlone] = [this.#answers.get(id), isAlone()];
+    const before = this.#answers.get(id);
+    const wasAlone = isAlone();
     return () =>
       check(
         wasAlone || isAlone() || this.#answers.get(id) !== before,

@@ -10,7 +10,8 @@ export class DryRunWatch {
 
   /** `count` is the number of writes that passed, in all batches together. */
   passed(batches: readonly BatchCommand[], count: number): void {
-    let [after, left] = [this.#lastApplied, count];
+    let after = this.#lastApplied;
+    let left = count;
     for (const batch of batches) {
       this.#tested.set(idOf(batch), { after, passed: Math.max(0, left) });
       [after, left] = [idOf(batch), left - batch.writes.length];

@@ -45,7 +45,8 @@ export class LeaseWatch {
   }
 
   #expired(id: number, ttl: number, term: number): void {
-    const [keptMs, electedMs = 0] = [this.#keptMs.get(id), this.#electedMs.get(term)];
+    const keptMs = this.#keptMs.get(id);
+    const electedMs = this.#electedMs.get(term) ?? 0;
     if (keptMs === undefined) return;
     if (keptMs < electedMs) {
       // mark: leases: one expires that was kept alive under an earlier leader

@@ -149,7 +149,9 @@ export class Recovery {
       await write();
     }
     await drillFailover({
-      ...{ mix, world, log },
+      mix,
+      world,
+      log,
       members: () => this.#members(),
       leader: () => this.#leader(),
       until: (what, isMet) => this.#until(what, async () => isMet()),
@@ -185,7 +187,9 @@ export class Recovery {
     for (const watcher of watchers) watcher.stayWith(() => []);
     const client = new Client({ ...clientOptions, name: "forgotten", history: [] });
     await drillLostWrites({
-      ...{ random, network, log },
+      random,
+      network,
+      log,
       members: () => this.#members(),
       leader: () => this.#leader(),
       ask: (node, operation) => client.ask(node, operation),

@@ -11,23 +11,27 @@ const ENDING = ["stopping", "store-failed", "store-damaged", "store-closed"];
 const READ_REFUSALS = ["no-leader", "overloaded", "store-busy", "not-serving", "timeout", ...ENDING];
 
 const WRITE_REFUSALS = [
-  ...["no-leader", "overloaded", "stopping", "store-busy", "store-damaged", "store-stuck", "disk-full"],
+  "no-leader",
+  "overloaded",
+  "stopping",
+  "store-busy",
+  "store-damaged",
+  "store-stuck",
+  "disk-full",
   "session-expired",
 ];
 const DOUBTS = ["timeout", "outcome-unknown"];
 
 const CHANGE_REFUSALS = [
-  ...[
-    "not-leader",
-    "no-quorum",
-    "change-pending",
-    "member-retired",
-    "no-replica",
-    "overloaded",
-    "disk-full",
-    "store-stuck",
-    "stopping",
-  ],
+  "not-leader",
+  "no-quorum",
+  "change-pending",
+  "member-retired",
+  "no-replica",
+  "overloaded",
+  "disk-full",
+  "store-stuck",
+  "stopping",
 ];
 
 /** Classifies the error of a read. Throws if a caller of `SqlService.query` must never see it. */

@@ -112,7 +112,8 @@ export class Chaos {
   /** Makes one link go down and up repeatedly. */
   #flap(): void {
     const { random, nodes } = this.#options;
-    const [from, to] = [random.below(nodes.length), random.below(nodes.length)];
+    const from = random.below(nodes.length);
+    const to = random.below(nodes.length);
     for (let atMs = 0, times = 1 + random.below(8); times > 0; times -= 1) {
       const upMs = random.magnitude(10, 1_000);
       const downMs = random.magnitude(10, 1_000);

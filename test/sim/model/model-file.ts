@@ -297,7 +297,8 @@ function runCommand(content: Content, index: number, command: Command, kind: Fil
 
 /** The seed decides whether the batch ends early, as a real one does when its results are large. */
 function runBatch(content: Content, { session, writes, timeMs, seed }: BatchCommand): Effect {
-  const [written, kvEvents]: [Written[], ModelEvent[]] = [[], []];
+  const written: Written[] = [];
+  const kvEvents: ModelEvent[] = [];
   const runWrite = (write: Write): CommandResult => {
     if (write.kind === "kv") return writeKv(content, write, timeMs, kvEvents);
     return write.kind === "sql" ? runSql(content, write, timeMs, written) : publish(content, write);

@@ -16,8 +16,13 @@ export function peersSeenFrom(
     if (other === number || process == null || replica == null || network.isCut(other, number)) continue;
     const { term, leader } = replica.raft;
     const presence = {
-      ...{ name: nodeId, version: "1", memberId, clusterId: process.clusterId },
-      ...{ api: null, broker: null, role: "voter" },
+      name: nodeId,
+      version: "1",
+      memberId,
+      clusterId: process.clusterId,
+      api: null,
+      broker: null,
+      role: "voter",
       raft: { term, leader: leader === null ? null : nodeIdOf(leader) },
       extra: { format: FORMAT, placement: score.note, cluster: process.openCluster },
     };

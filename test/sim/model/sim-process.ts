@@ -81,7 +81,10 @@ export class SimProcess {
     this.#startedMs = this.#clock.nowMs();
     this.#transport = this.#openTransport(start);
     this.#storage = new SimStorage({
-      ...{ machine, logger: this.#logger, isAlive: this.#alive, clusterId: CLUSTER_ID },
+      machine,
+      logger: this.#logger,
+      isAlive: this.#alive,
+      clusterId: CLUSTER_ID,
       onStoreFailed: (error) => machine.processFailed(processId, error),
     });
   }
@@ -289,8 +292,12 @@ export class SimProcess {
     const nodeId = this.#storage.identity.nodeId;
     new MembershipCheck({
       scope: this.#scope,
-      ...{ bus: this.#transport, nodeId, clusterId: CLUSTER_ID, memberId },
-      ...{ clock: this.#clock, logger: this.#logger },
+      bus: this.#transport,
+      nodeId,
+      clusterId: CLUSTER_ID,
+      memberId,
+      clock: this.#clock,
+      logger: this.#logger,
       isRejoining: () => data.rejoin !== null,
       isLeaving: () => false,
       hasLeader: () => replica.status().leader !== null,

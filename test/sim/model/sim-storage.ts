@@ -208,7 +208,8 @@ export class SimStorage implements DamagedData {
     // A start removes whatever an earlier process had staged.
     space.unstage();
     return new ModelStore({
-      ...{ files, space },
+      files,
+      space,
       snapshotBytesMin: mix.store.snapshotBytesMin,
       plainTables: mix.store.plainTables,
       results: machine.results,

@@ -279,7 +279,10 @@ class SiteProcess implements MemberStorage {
     const clock = this.#clock;
     const bad = { noRouteRate: 0, tooManyRate: 0, busyRate: 0 };
     this.#bus = new SiteBus({
-      ...{ epoch: starts, nodeIds, clock, isAlive: this.#alive },
+      epoch: starts,
+      nodeIds,
+      clock,
+      isAlive: this.#alive,
       send: (to, packet) => network.send(number, to, packet),
       epochOf: (other) => boxes[other]?.starts ?? 0,
       peers: () => this.#heard,
@@ -302,8 +305,18 @@ class SiteProcess implements MemberStorage {
       upgradeDelayMs: () => 3_600_000,
       node: { version: "1", name: `n${number}`, broker: null },
       services: new Services(),
-      ...{ clusterName: "shop", token: null, expect, hasSeeds: true, timing: TIMING },
-      ...{ logRetainBytes: 100_000, storage: this, clock, random, logger, onFailed, keys: PROVISIONAL_KEYS },
+      clusterName: "shop",
+      token: null,
+      expect,
+      hasSeeds: true,
+      timing: TIMING,
+      logRetainBytes: 100_000,
+      storage: this,
+      clock,
+      random,
+      logger,
+      onFailed,
+      keys: PROVISIONAL_KEYS,
       // `Membership` uses nothing else of these two here.
       data: this.#directory as unknown as DataDirectory,
       bus: this.#bus as unknown as Bus,
@@ -377,7 +390,10 @@ class SiteProcess implements MemberStorage {
     const { random, isFaultPhase, openingMs, disk: mix } = this.#site;
     await this.#wait(openingMs());
     data.disk.onCall = diskFaults({
-      ...{ random, isFaultPhase, isFull: () => false, wait: (ms) => this.#wait(ms + this.#box.extraSyncMs) },
+      random,
+      isFaultPhase,
+      isFull: () => false,
+      wait: (ms) => this.#wait(ms + this.#box.extraSyncMs),
       mix: { ...mix, failedSyncRate: 0, failedWriteRate: 0, diesInCallRate: 0 },
       onDeath: () => undefined,
       onFault: () => undefined,
@@ -448,7 +464,11 @@ class SiteProcess implements MemberStorage {
     files.recoverInstall();
     const nothing = (): void => undefined;
     return new ModelStore({
-      ...{ files, snapshotBytesMin: 0, plainTables: [], onInstalled: nothing, onApplied: nothing },
+      files,
+      snapshotBytesMin: 0,
+      plainTables: [],
+      onInstalled: nothing,
+      onApplied: nothing,
       space: { stage: nothing, unstage: nothing },
       results: new WrongResults({ number, random, rate: 0, mayErr: () => false }),
       readOver: async () => undefined,

@@ -5,8 +5,11 @@ import type { SimNode } from "./sim-node.ts";
 import type { SimRandom } from "./sim-random.ts";
 import { NOBODY } from "./world.ts";
 
-const [PUBLISHERS, READERS] = [2, 2];
-const [THINK_MS, WAIT_MS, TIMEOUT_MS] = [400, 500, 3_000];
+const PUBLISHERS = 2;
+const READERS = 2;
+const THINK_MS = 400;
+const WAIT_MS = 500;
+const TIMEOUT_MS = 3_000;
 const SPARE_RATE = 0.3;
 
 /** Publishers and readers of the stream. Each request goes to another node, members and spares alike. */
@@ -76,7 +79,8 @@ export class StreamClients {
     const { stream, isFaultPhase } = this.#env;
     // The second reader is slow, so that it loses messages.
     for (; !this.#isClosed; await this.#pause(isFaultPhase() ? 50 + 10 * nth * THINK_MS : 50)) {
-      const [node, after = 0] = [this.#connect(), this.#positions[nth]];
+      const node = this.#connect();
+      const after = this.#positions[nth] ?? 0;
       // A process that dies never removes its abort listener, so a shared signal would collect them.
       const { signal } = new AbortController();
       const reading = node?.process.whileAlive(node.service.read({ after, waitMs: WAIT_MS, signal }));

@@ -6,13 +6,15 @@ const file = "services/failover/lease.ts";
 export const FENCE_MUTATIONS: readonly Mutation[] = [
   {
     name: "count a lease from its response",
-    ...{ file, seeds: 1_500 },
+    file,
+    seeds: 1_500,
     find: "const endMs = fence.uptimeMs() + leaseMs; const stored = await readRecord(store, nodeId);",
     replace: "const stored = await readRecord(store, nodeId); const endMs = fence.uptimeMs() + leaseMs;",
   },
   {
     name: "read the mark from the local replica",
-    ...{ file: "services/failover/records.ts", seeds: 50 },
+    file: "services/failover/records.ts",
+    seeds: 50,
     find: 'level: "linearizable"',
     replace: 'level: "none"',
   },
@@ -25,13 +27,15 @@ export const FENCE_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "take over from a box that is back",
-    ...{ file, seeds: 500 },
+    file,
+    seeds: 500,
     find: "return mark?.taken ?? null;",
     replace: "return pods;",
   },
   {
     name: "come back with pods that were taken",
-    ...{ file, seeds: 2_500 },
+    file,
+    seeds: 2_500,
     find: "await pods.delete(mark.taken ?? []);",
     replace: ";",
   },
@@ -45,13 +49,15 @@ export const FENCE_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "take a longer lease than the record states",
-    ...{ file, seeds: 1_500 },
+    file,
+    seeds: 1_500,
     find: "this.#lengthToState(leaseMs, stored, inForce)",
     replace: "LEASE_MS",
   },
   {
     name: "wait only for a box's first mark",
-    ...{ file, seeds: 2_000 },
+    file,
+    seeds: 2_000,
     find: "known?.mark.id === record.out.id",
     replace: "known !== undefined",
   },

@@ -125,7 +125,8 @@ t.test("the desk finds out why an app has failed", async (t) => {
     const home = shop.boxes.find(({ name }) => name === JSON.parse(first ?? "").box) as Box;
     await deployScript(office, "noise", NOISE, { spec: { nodeName: home.name } });
     const directory = join(home.directory, "log/trivet-pods/noise");
-    const [written, times] = [new Map<string, number>(), [] as number[]];
+    const written = new Map<string, number>();
+    const times = [] as number[];
     let keptBytesMax = 0;
     const sum = (sizes: Iterable<number>) => [...sizes].reduce((total, size) => total + size, 0);
     while (sum(written.values()) < 2 * APP_BYTES_MAX) {

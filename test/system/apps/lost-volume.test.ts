@@ -18,7 +18,8 @@ const BACKUPS = 10;
 t.test("PostgreSQL's volume survives its box", async (t) => {
   const { shop, office } = await openScene(t, ["shop-1", "shop-2", "shop-3"]);
   const [one, two, three] = shop.boxes as [Box, Box, Box];
-  const [step, desk] = [stepsOf(t), atSite(t, office)];
+  const step = stepsOf(t);
+  const desk = atSite(t, office);
   writePostgresImage(office.path("postgres.tar"));
   const claim = await deployPostgres(office, "books", { kind: "StatefulSet", box: "shop-2" });
   const annotations = { "trivet/backup-interval": "off" };

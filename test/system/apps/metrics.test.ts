@@ -39,8 +39,12 @@ t.test("metrics reach head office, also after an outage in which a box dies", as
     const names = [...new Set(all.map(({ metric }) => metric["__name__"]))].sort();
     t.comment(`${all.length} series: ${names.join(" ")}`);
     const wanted = [
-      ...["trivet_app_info", "trivet_box_memory_available_bytes", "trivet_box_written_bytes_total"],
-      ...["container_memory_working_set_bytes", "kube_pod_container_status_restarts_total", "up"],
+      "trivet_app_info",
+      "trivet_box_memory_available_bytes",
+      "trivet_box_written_bytes_total",
+      "container_memory_working_set_bytes",
+      "kube_pod_container_status_restarts_total",
+      "up",
     ];
     for (const name of wanted) t.ok(names.includes(name), name);
   });
@@ -68,7 +72,8 @@ t.test("metrics reach head office, also after an outage in which a box dies", as
     );
     boot(victim);
     for (const series of await untilSampled("trivet_ready", 3, Date.now())) {
-      const [name, gaps] = [series.metric["instance"], findGaps(series)];
+      const name = series.metric["instance"];
+      const gaps = findGaps(series);
       t.comment(`${name}: samples at ${series.timestamps.map(minutesOf).join(" ")} minutes after the cut`);
       if (name !== victim.name) t.strictSame(gaps, [], `${name} has no gap`);
       else

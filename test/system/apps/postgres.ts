@@ -58,7 +58,9 @@ export async function deployPostgres(office: Office, name: string, wanted: Wante
     exec postgres -c cluster_name=${name} -c jit=off -c unix_socket_directories=/data -c lc_messages=C`;
   const env = { PATH: `${POSTGRES_BIN}:/bin`, PGDATA: "/data/postgres", PGHOST: "/data" };
   const container = {
-    ...{ name: "postgres", image: IMAGE, command: ["/bin/sh", "-c", script] },
+    name: "postgres",
+    image: IMAGE,
+    command: ["/bin/sh", "-c", script],
     env: Object.entries(env).map(([variable, value]) => ({ name: variable, value })),
     volumeMounts: [{ name: "data", mountPath: "/data" }],
     readinessProbe: {

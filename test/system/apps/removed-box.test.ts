@@ -7,7 +7,8 @@ import { atSite, openScene } from "./scene.ts";
 t.test("a box that is only cut off does not write beside its restored volume for good", async (t) => {
   const { shop, office } = await openScene(t, ["shop-1", "shop-2", "shop-3"]);
   const [one, two] = shop.boxes as [Box, Box];
-  const [step, desk] = [stepsOf(t), atSite(t, office)];
+  const step = stepsOf(t);
+  const desk = atSite(t, office);
   writePostgresImage(office.path("postgres.tar"));
   await deployPostgres(office, "books", { kind: "Deployment", box: "shop-2", scale: 1 });
   await untilReady(one, "books");

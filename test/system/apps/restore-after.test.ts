@@ -18,7 +18,8 @@ const SAMPLE_MS = 200;
 t.test("with trivet/restore-after, a volume leaves a box that is cut off", async (t) => {
   const { shop, office, setUplink } = await openScene(t, ["shop-1", "shop-2", "shop-3"]);
   const [one, two] = shop.boxes as [Box, Box];
-  const [step, desk] = [stepsOf(t), atSite(t, office)];
+  const step = stepsOf(t);
+  const desk = atSite(t, office);
   const untilProblem = (wanted: RegExp) =>
     eventually(`status shows ${wanted}`, async () => {
       const texts = (await one.status()).problems.map(({ text }) => text).join("\n");

@@ -115,7 +115,9 @@ export async function deployScript(
     spec: { containers, terminationGracePeriodSeconds: 1, ...spec },
   };
   const deployment = {
-    ...{ apiVersion: "apps/v1", kind: "Deployment", metadata: { name: app } },
+    apiVersion: "apps/v1",
+    kind: "Deployment",
+    metadata: { name: app },
     spec: { selector: { matchLabels: { app } }, template },
   };
   await desk.write({ [`${app}.json`]: JSON.stringify(deployment) });

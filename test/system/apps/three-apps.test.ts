@@ -7,16 +7,16 @@ import { writeNodeImage } from "../kubernetes/images.ts";
 import { eventually, stepsOf } from "../kubernetes/shop.ts";
 import { openScene, prepareMenu, QUICKLY, seal } from "./scene.ts";
 
-const [TILL, MENU, READER] = [30_080, 30_081, 30_082];
+const TILL = 30_080;
+const MENU = 30_081;
+const READER = 30_082;
 /** Three boxes unpack their images on two cores. */
 const FLAGS = [...QUICKLY, "--timeout=10m"];
 
 t.test("two teams and the operator deploy three unlike apps at once", async (t) => {
   const { shop, office, box, boot, ask, untilAnswer } = await openScene(t, ["shop-1", "shop-2", "shop-3"]);
-  const [tillTeam, menuTeam] = [
-    await office.hireTeam("till", "--role=writer"),
-    await office.hireTeam("menu"),
-  ];
+  const tillTeam = await office.hireTeam("till", "--role=writer");
+  const menuTeam = await office.hireTeam("menu");
   const deploy = async (desk: Desk, line: string, ...flags: readonly string[]) => {
     const { code, stdout, stderr } = await desk.try(`app deploy ${line}`, ...flags);
     t.comment(`$ trivet app deploy ${line}\n${stderr}${stdout}`);

@@ -18,7 +18,8 @@ const LEDGER = `
 t.test("a fault during a backup or a restore of a volume loses nothing", async (t) => {
   const { office, box, boot, countBytes } = await prepareScene(t, ["shop-1"], "0421");
   const disk = await Volume.create(1_536);
-  const [step, desk] = [stepsOf(t), atSite(t, office)];
+  const step = stepsOf(t);
+  const desk = atSite(t, office);
   try {
     box.bootScript = `mkdir -p ${VOLUMES_DIRECTORY}; mount --bind ${disk.path} ${VOLUMES_DIRECTORY}`;
     const start = async () => {

@@ -39,12 +39,22 @@ async function startBoxes(t: Test, size: number): Promise<TestCluster> {
   const agents = brokers.map(
     (mqtt, nth) =>
       new AgentProcess({
-        ...{ name: `n${nth + 1}`, directory: join(directory, `n${nth + 1}`), http: ports[nth] ?? 0, mqtt },
+        name: `n${nth + 1}`,
+        directory: join(directory, `n${nth + 1}`),
+        http: ports[nth] ?? 0,
+        mqtt,
         node: ["qemu-aarch64-static", "-L", root, findNode("arm64").path],
         args: [
-          ...["--key", key, "--bootstrap-expect", String(size)],
-          ...["--election-timeout-ms", "5000", "--election-timeout-max-ms", "30000"],
-          ...["--request-timeout-ms", "25000"],
+          "--key",
+          key,
+          "--bootstrap-expect",
+          String(size),
+          "--election-timeout-ms",
+          "5000",
+          "--election-timeout-max-ms",
+          "30000",
+          "--request-timeout-ms",
+          "25000",
           ...brokers
             .filter((port) => port !== mqtt)
             .flatMap((port) => ["--peer", `mqtts://127.0.0.1:${port}`]),

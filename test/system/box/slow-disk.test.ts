@@ -23,7 +23,8 @@ t.test("a voter whose disk becomes slow gives its vote to a better box", async (
     return members.map(({ nodeId, name }) => ({ name, leads: nodeId === leader?.node.id }));
   };
   const voters = await until("three voters and a standby", START_DEADLINE_MS, async () => {
-    const [found, others] = [await membersOf("voter"), await membersOf("learner")];
+    const found = await membersOf("voter");
+    const others = await membersOf("learner");
     return found.length === 3 && others.length === 1 ? found : null;
   });
   const slow = agents.find(({ name }) => voters.some((voter) => voter.name === name && !voter.leads));

@@ -30,8 +30,12 @@ t.test("an agent with 256 MB", async (t) => {
   const [http = 0] = await freePorts(1);
   const enter = [...HERE.enter, "sh", "-ec", `echo $$ > ${group}/cgroup.procs; exec "$@"`, "sh"];
   const agent = new AgentProcess({
-    ...{ name: "small", directory: join(directory, "small"), http, mqtt: null },
-    ...{ args: ["--bootstrap-expect", "1"], place: { ...HERE, enter } },
+    name: "small",
+    directory: join(directory, "small"),
+    http,
+    mqtt: null,
+    args: ["--bootstrap-expect", "1"],
+    place: { ...HERE, enter },
   });
   const cluster = await TestCluster.startAll(agent.directory, [agent]);
   t.teardown(async () => {

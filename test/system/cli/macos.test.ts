@@ -11,7 +11,10 @@ needRoot();
 
 /** Runs a program without /proc and /sys, except for /proc/self/stat, from which Node on Linux reads its memory usage. */
 const WITHOUT_PROC = [
-  ...["unshare", "--mount", "sh", "-ec"],
+  "unshare",
+  "--mount",
+  "sh",
+  "-ec",
   `stat=$(cat /proc/self/stat)
   mount -t tmpfs none /sys; mount -t tmpfs none /proc
   mkdir /proc/self; echo "$stat" > /proc/self/stat

@@ -34,10 +34,8 @@ t.test("Kubernetes runs on it", async (t) => {
     return file;
   };
   const overTls = async (port: number): Promise<readonly string[]> => {
-    const [ca, pair] = [
-      await save("ca.pem", "show", "--ca"),
-      await save("client.pem", "create", "--client", "kube-apiserver"),
-    ];
+    const ca = await save("ca.pem", "show", "--ca");
+    const pair = await save("client.pem", "create", "--client", "kube-apiserver");
     return [
       `--etcd-servers=https://127.0.0.1:${port}`,
       `--etcd-cafile=${ca}`,

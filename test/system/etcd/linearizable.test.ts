@@ -45,7 +45,9 @@ t.test("clients and watchers on all nodes see one history while leaders are kill
   const recorder = new HistoryRecorder<KvInput, KvOutput>(() => performance.now());
   const watchers = agents.map((agent) => ({ agent, events: [] as ModelEvent[] }));
   const seenByAll = (): number => Math.min(...watchers.map(({ events }) => lastRevision(events)));
-  let [answers, isAsking, isWatching] = [0, true, true];
+  let answers = 0;
+  let isAsking = true;
+  let isWatching = true;
   t.teardown(() => {
     [isAsking, isWatching] = [false, false];
   });

@@ -42,8 +42,11 @@ t.test("Patroni keeps a primary when an agent dies, and replaces a dead one", as
         initdb: ["no-sync", { auth: "trust" }, { locale: "C" }],
       },
       postgresql: {
-        ...{ listen: `127.0.0.1:${port}`, connect_address: `127.0.0.1:${port}` },
-        ...{ data_dir: data, bin_dir: bin, pgpass: `${data}.pgpass` },
+        listen: `127.0.0.1:${port}`,
+        connect_address: `127.0.0.1:${port}`,
+        data_dir: data,
+        bin_dir: bin,
+        pgpass: `${data}.pgpass`,
         authentication: { superuser: { username: "postgres" }, replication: { username: "replicator" } },
         parameters: { unix_socket_directories: directory },
       },

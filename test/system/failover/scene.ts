@@ -95,7 +95,10 @@ export class Scene {
     for (const { metadata, spec, status } of items) {
       const ready = status.conditions?.find(({ type }: { type: string }) => type === "Ready");
       pods.push({
-        ...{ name: metadata.name, uid: metadata.uid, app: metadata.labels?.app, node: spec.nodeName },
+        name: metadata.name,
+        uid: metadata.uid,
+        app: metadata.labels?.app,
+        node: spec.nodeName,
         isReady: ready?.status === "True" && !metadata.deletionTimestamp,
         container: status.containerStatuses?.[0]?.containerID,
       });
@@ -126,10 +129,8 @@ export class Scene {
     for (const isHere of [false, true]) {
       const pods = await settled();
       const moving = apps.flatMap((app) => {
-        const [all, here] = [
-          pods.filter((pod) => pod.app === app),
-          pods.filter((pod) => pod.app === app && pod.node === victim.name),
-        ];
+        const all = pods.filter((pod) => pod.app === app);
+        const here = pods.filter((pod) => pod.app === app && pod.node === victim.name);
         return isHere ? all.slice(0, Number(here.length === 0)) : here.slice(1);
       });
       if (moving.length === 0) continue;

@@ -30,12 +30,18 @@ t.test("status names the box that really has the site address", async (t) => {
   t.teardown(() => network.remove());
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const args = [
-    ...["--key", await newKeyFile(directory), "--site-address", `${SITE}/24`, "--bootstrap-expect", "2"],
+    "--key",
+    await newKeyFile(directory),
+    "--site-address",
+    `${SITE}/24`,
+    "--bootstrap-expect",
+    "2",
     ...network.hosts.flatMap(({ address }) => ["--peer", `mqtts://${address}:8883`]),
   ];
   const node = ["unshare", "--mount", "sh", "-ec", BOX, join(dirname(BUNDLE), "fence.sh"), process.execPath];
   const agents = network.hosts.map((host, nth) => {
-    const [name, place] = [`shop-${nth + 1}`, new HostClient(host)];
+    const name = `shop-${nth + 1}`;
+    const place = new HostClient(host);
     t.teardown(() => place.end());
     return new AgentProcess({
       name,

@@ -31,7 +31,11 @@ const FOR_AGENTS = ["--capability=CAP_NET_ADMIN", "--boot"];
  * mounted read-only. A read-only /sys tells systemd that there is no udev to wait for.
  */
 const FOR_CONTAINERS = [
-  ...["--capability=all", "--system-call-filter=@keyring bpf", "--bind=/dev/kmsg", "sh", "-ec"],
+  "--capability=all",
+  "--system-call-filter=@keyring bpf",
+  "--bind=/dev/kmsg",
+  "sh",
+  "-ec",
   'for each in $(findmnt -nl -t cgroup -o TARGET); do mount -o remount,bind,rw "$each"; done; mount -o remount,bind,ro /sys; exec /sbin/init',
 ];
 
@@ -59,7 +63,8 @@ export async function debian(release: DebianRelease): Promise<HostSystem> {
       await mountNewDisk(join(directory, "data"), "1G", data);
       await chmod(data, 0o700);
       // containerd's overlays cannot be on top of another overlay.
-      const [disk, state] = [join(directory, "disk"), join(root, "var/lib/trivet-kubernetes")];
+      const disk = join(directory, "disk");
+      const state = join(root, "var/lib/trivet-kubernetes");
       for (const path of [disk, state]) await mkdir(path, { mode: 0o700 });
       await run("mount", ["--bind", disk, state]);
     }
@@ -149,8 +154,16 @@ export class DebianHost {
     const [program = "", ...args] = [
       ...KILL_WITH_PARENT,
       ...this.#cgroup.enter,
-      ...["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--console=pipe"],
-      ...["--directory", this.#root, "--hostname", this.name, "--resolv-conf=off"],
+      "systemd-nspawn",
+      "--quiet",
+      "--register=no",
+      "--keep-unit",
+      "--console=pipe",
+      "--directory",
+      this.#root,
+      "--hostname",
+      this.name,
+      "--resolv-conf=off",
       `--network-namespace-path=${this.place.namespace}`,
       ...(this.#system.runsContainers ? FOR_CONTAINERS : FOR_AGENTS),
     ];

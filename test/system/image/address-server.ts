@@ -17,13 +17,19 @@ export class AddressServer {
     const range = ["150", "199"].map((last) => host.address.replace(/\d+$/, last));
     const [program = "", ...args] = [
       // dnsmasq must not switch users, which would clear its parent-death signal.
-      ...[...host.enter, "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--quiet-dhcp", "--no-ping"],
-      ...[
-        "--leasefile-ro",
-        `--dhcp-range=${range}`,
-        ...[...fixed].map(([mac, address]) => `--dhcp-host=${mac},${address}`),
-      ],
-      ...["--no-resolv", "--no-hosts", "--local=/#/", `--host-record=${name},${host.address}`],
+      ...host.enter,
+      "dnsmasq",
+      "--no-daemon",
+      "--conf-file=/dev/null",
+      "--quiet-dhcp",
+      "--no-ping",
+      "--leasefile-ro",
+      `--dhcp-range=${range}`,
+      ...[...fixed].map(([mac, address]) => `--dhcp-host=${mac},${address}`),
+      "--no-resolv",
+      "--no-hosts",
+      "--local=/#/",
+      `--host-record=${name},${host.address}`,
     ];
     this.#server = spawn(program, args, { stdio: ["ignore", "ignore", "inherit"] });
   }

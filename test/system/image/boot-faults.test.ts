@@ -11,7 +11,8 @@ const { image } = await buildImage("arm64");
 t.test("the tests' serial noise stops Debian's unchanged U-Boot at its prompt", async (t) => {
   const argsFor: typeof arm64.argsFor = async (card, nic) => [
     ...(await arm64.argsFor(card, nic)),
-    ...["-bios", U_BOOT],
+    "-bios",
+    U_BOOT,
   ];
   const shop = await Shop.open(t, { emulator: { ...arm64, argsFor }, image, agents: 0 });
   const box = await shop.addBox();

@@ -51,7 +51,8 @@ export class Card {
 
   /** Changes GRUB's variables. A longer text loses some of its padding, because the file's size is fixed. */
   async editGrubenv(edit: (text: string) => string): Promise<void> {
-    const [text, edited] = [await this.readGrubenv(), `${this.path}.grubenv`];
+    const text = await this.readGrubenv();
+    const edited = `${this.path}.grubenv`;
     await writeFile(edited, edit(text).slice(0, text.length));
     await this.mtools("trivet-boot", "mcopy", "-o", edited, GRUBENV);
   }

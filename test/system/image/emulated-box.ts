@@ -46,14 +46,18 @@ export class EmulatedBox {
   async start({ hasNoise = false } = {}): Promise<void> {
     const { emulator, card, mac, port } = this.#options;
     const [program = "", ...args] = [
-      ...[...port.enter, emulator.program],
+      ...port.enter,
+      emulator.program,
       ...(await emulator.argsFor(card, `tap,ifname=${port.tap},script=no,downscript=no,mac=${mac}`)),
-      ...[
-        "-chardev",
-        `socket,id=serial,path=${card.path}.serial,server=on,wait=off,logfile=${this.#console}`,
-      ],
+      "-chardev",
+      `socket,id=serial,path=${card.path}.serial,server=on,wait=off,logfile=${this.#console}`,
       // Force software emulation: qemu does not always fall back if KVM is present but broken. One thread is enough for one core.
-      ...["-accel", "tcg,thread=single", "-display", "none", "-monitor", "none"],
+      "-accel",
+      "tcg,thread=single",
+      "-display",
+      "none",
+      "-monitor",
+      "none",
     ];
     this.#machine = spawn(program, args, { stdio: ["ignore", "ignore", "inherit"] });
     if (hasNoise) this.#noise = setInterval(() => this.type(NOISE), NOISE_MS);
@@ -80,18 +84,31 @@ export class EmulatedBox {
   async run(command: string, input?: string): Promise<string> {
     const { host, key } = this.#options.desk;
     const [program = "", ...args] = [
-      ...[...host.enter, "ssh", "-i", key, "-o", "BatchMode=yes", "-o", "LogLevel=ERROR"],
-      ...["-o", "StrictHostKeyChecking=accept-new", "-o", `UserKnownHostsFile=${key}.hosts`],
+      ...host.enter,
+      "ssh",
+      "-i",
+      key,
+      "-o",
+      "BatchMode=yes",
+      "-o",
+      "LogLevel=ERROR",
+      "-o",
+      "StrictHostKeyChecking=accept-new",
+      "-o",
+      `UserKnownHostsFile=${key}.hosts`,
       // Commands share a connection, because a login costs an emulated box seconds of CPU time.
-      ...["-o", "ControlMaster=auto", "-o", "ControlPersist=60", "-o", `ControlPath=${key}.%h`],
-      ...[
-        "-o",
-        `ConnectTimeout=${CONNECT_S}`,
-        "-o",
-        "ServerAliveInterval=10",
-        `root@${this.#options.address}`,
-        command,
-      ],
+      "-o",
+      "ControlMaster=auto",
+      "-o",
+      "ControlPersist=60",
+      "-o",
+      `ControlPath=${key}.%h`,
+      "-o",
+      `ConnectTimeout=${CONNECT_S}`,
+      "-o",
+      "ServerAliveInterval=10",
+      `root@${this.#options.address}`,
+      command,
     ];
     const running = run(program, args, { timeout: COMMAND_MS });
     // If this fails, so does the command.

@@ -12,7 +12,8 @@ const run = promisify(execFile);
 
 /** Mounts the image's root partition until the test ends. As at a real box's first boot, each host gets a data partition of its own. */
 export async function mountImage(t: Test, card: Card): Promise<HostSystem> {
-  const [base, { offset, bytes }] = [newDirectory("root"), await card.partition("trivet_")];
+  const base = newDirectory("root");
+  const { offset, bytes } = await card.partition("trivet_");
   await run("mount", ["-o", `ro,loop,offset=${offset},sizelimit=${bytes}`, card.path, base]);
   t.teardown(() => run("umount", [base]));
   const prepare: HostSystem["prepare"] = async (root, directory) => {

@@ -27,8 +27,10 @@ needPrograms("dnsmasq", "ssh", "ssh-keygen", "helm", "kubectl", "chromium");
  * uses this machine's kubectl, helm, ssh and Chromium, in head office's network.
  */
 const run = promisify(execFile);
-const [SUBNET, FLEET] = ["192.168.1", "root/shop"];
-const [WAIT_MS, POLL_MS] = [900_000, 3_000];
+const SUBNET = "192.168.1";
+const FLEET = "root/shop";
+const WAIT_MS = 900_000;
+const POLL_MS = 3_000;
 const HEALTHY = /^0421 +ok +applied +[\d-]+T[\d:]+Z +- +3 /m;
 
 /** A customer in the shop who buys something every second, and repeats each request until the till confirms it. */
@@ -48,7 +50,8 @@ class Customer {
 
   /** Buys until `work` has ended, and once more afterwards. Reports the longest wait. */
   async during(t: Test, work: () => Promise<unknown>): Promise<void> {
-    const [before, working] = [this.sold, work()];
+    const before = this.sold;
+    const working = work();
     const ended = working.then(
       () => true,
       () => true,
@@ -67,7 +70,8 @@ class Customer {
 
 t.test("a shop behind NAT is repaired from the desk", async (t) => {
   const card = new Card((await buildImage()).image);
-  const [plain, system] = [await debian("trixie"), await mountImage(t, card)];
+  const plain = await debian("trixie");
+  const system = await mountImage(t, card);
   const machines = await DebianHosts.create([plain, plain, ...Array(6).fill(system)], SUBNET);
   t.teardown(() => machines.end());
   const [office, router, ...boxes] = machines.hosts as [DebianHost, DebianHost, ...DebianHost[]];
@@ -79,7 +83,8 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
   await office.boot();
   await office.install(...globSync(`${await buildRelease()}/trivet-node_*.deb`));
 
-  const [home, bin] = [office.pathOf(FLEET), newDirectory("bin")];
+  const home = office.pathOf(FLEET);
+  const bin = newDirectory("bin");
   await mkdir(home);
   await writeFile(join(bin, "trivet"), `#!/bin/sh\nexec ${process.execPath} ${BUNDLE} "$@"\n`, {
     mode: 0o755,
@@ -215,7 +220,8 @@ t.test("a shop behind NAT is repaired from the desk", async (t) => {
         await untilShown(`cd ${name}; trivet --site 0421 status`, /^HA: yes/);
         return `cd ${name}; trivet --site 0421`;
       };
-      const [ana, cy] = [await hire("ana", "reader"), await hire("cy", "writer")];
+      const ana = await hire("ana", "reader");
+      const cy = await hire("cy", "writer");
       t.match(await type(`${ana} kubectl get pods`), /^till-/m);
       for (const words of ["delete deploy till", "exec deploy/till -- true", "get secrets"])
         await t.rejects(type(`${ana} kubectl ${words}`), /forbidden.*grant:ana/is, words);

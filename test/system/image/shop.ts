@@ -88,7 +88,11 @@ export class Shop {
     const agents = clients.map((place, nth) => {
       const name = `n${nth + 1}`;
       return new AgentProcess({
-        ...{ name, directory: join(directory, name), http: HTTP_PORT, mqtt: MQTT_PORT, place },
+        name,
+        directory: join(directory, name),
+        http: HTTP_PORT,
+        mqtt: MQTT_PORT,
+        place,
         args: ["--key", key, "--cluster", SITE, "--discovery", "mdns", "--bootstrap-expect", "2", ...pace],
         deadlineMs: DEADLINE_MS,
       });
@@ -132,12 +136,10 @@ export class Shop {
     await writeFile(`${card.path}.cfg`, `set options="${emulator.options} ${FASTER}"\n`);
     await card.mtools("trivet-boot", "mcopy", `${card.path}.cfg`, "::EFI/debian/custom.cfg");
     const box = new EmulatedBox({
-      ...{
-        emulator,
-        card,
-        mac: macOf(nth),
-        address: flags.join(" ").match(/(?<=--address )[\d.]+/)?.[0] ?? addressOf(nth),
-      },
+      emulator,
+      card,
+      mac: macOf(nth),
+      address: flags.join(" ").match(/(?<=--address )[\d.]+/)?.[0] ?? addressOf(nth),
       port: await this.#network.addTap(),
       desk: { host: this.#network.hosts[0] as VirtualHost, key: this.office.path("login") },
     });

@@ -46,7 +46,8 @@ export async function testSystemUpdates(
   t: Test,
   { box, office, artifact, identity }: Subject,
 ): Promise<void> {
-  const [cwd, step] = [office.directory, stepsOf(t)];
+  const cwd = office.directory;
+  const step = stepsOf(t);
   const env = { ...process.env, NODE: process.execPath, BUNDLE, SYSTEM: artifact };
   await promisify(execFile)("sh", ["-ec", MAKE_ARTIFACTS], { cwd, env });
   await box.run(`echo '# a mirror' | install -D /dev/stdin ${MIRROR}`);
@@ -73,7 +74,8 @@ export async function testSystemUpdates(
     Number(await box.run(". /etc/os-release; echo $IMAGE_VERSION"));
   /** What GRUB will boot next. */
   const bootState = (): Promise<string> => box.run("grep -E '^(good|trial)=.' /boot/efi/EFI/debian/grubenv");
-  const [flashed, before] = [await running(), await identity()];
+  const flashed = await running();
+  const before = await identity();
   const checkData = async (t: Test): Promise<void> => {
     t.strictSame(await identity(), before, "it is the same box");
     t.match(

@@ -28,7 +28,10 @@ const COMMANDS = blocks("sh boxes").flatMap((block) => block.trim().split("\n"))
 /** The tutorial ends by sending its reader to this query. */
 const [QUERY = "false"] =
   /^trivet fleet sql .*receipt.*/m.exec(readFileSync(projectPath("docs/head-office.md"), "utf8")) ?? [];
-const [SUBNET, OFFICE, BOOT_PARTITION, FLEET] = ["192.168.1", "office.example", "/media/bootfs", "root/shop"];
+const SUBNET = "192.168.1";
+const OFFICE = "office.example";
+const BOOT_PARTITION = "/media/bootfs";
+const FLEET = "root/shop";
 const WAIT_MS = 900_000;
 const POLL_MS = 5_000;
 const SHELL = `cd /${FLEET}; sudo() { "$@"; }`;

@@ -34,7 +34,8 @@ set +e -- setpriv --reuid ${AGENT_UID} --regid ${AGENT_UID} --clear-groups "$@"`
 
 /** Moves the box's `/var/lib` to a disk of its own. Returns the mount point. */
 function mountDisk({ directory }: Box): string {
-  const [image, path] = [join(directory, "disk"), join(directory, "lib")];
+  const image = join(directory, "disk");
+  const path = join(directory, "lib");
   execFileSync("mkfs.ext4", ["-q", "-d", path, image, "4G"]);
   execFileSync("mount", ["-o", "loop", image, path]);
   return path;
@@ -302,7 +303,8 @@ t.test("no workload takes its box down", async (t) => {
     await one.kubectl("rollout status daemonset/busy");
     const received = async (): Promise<number> =>
       Number(await two.run(["awk", "/^ *eth0:/ { print $2 }", "/proc/net/dev"]));
-    const [bytesBefore, startMs] = [await received(), performance.now()];
+    const bytesBefore = await received();
+    const startMs = performance.now();
     execFileSync("cp", [archive, join(one.images, ".shared.tar")]);
     renameSync(join(one.images, ".shared.tar"), join(one.images, "shared.tar"));
     const fetched = (box: Box): readonly string[] =>

@@ -103,7 +103,9 @@ export function writeImage(file: string, tag: string, fill: (root: string) => vo
     .update(readFileSync(join(directory, "layer.tar")))
     .digest("hex");
   const config = {
-    ...{ architecture: process.arch.replace("x64", "amd64"), os: "linux", config: { Env: ["PATH=/bin"] } },
+    architecture: process.arch.replace("x64", "amd64"),
+    os: "linux",
+    config: { Env: ["PATH=/bin"] },
     rootfs: { type: "layers", diff_ids: [`sha256:${digest}`] },
   };
   writeFileSync(join(directory, "config.json"), JSON.stringify(config));

@@ -16,7 +16,8 @@ const SECURITY = readFileSync(projectPath("docs/security.md"), "utf8");
 t.test("secure defaults", async (t) => {
   const shop = await Shop.open(["shop-1", "shop-2", "shop-3", "new-1", "new-2", "new-3"]);
   t.teardown(() => shop.close());
-  const [old, fresh] = [shop.boxes.slice(0, 3), shop.boxes.slice(3)];
+  const old = shop.boxes.slice(0, 3);
+  const fresh = shop.boxes.slice(3);
   const [one, two, three, newOne, newTwo] = shop.boxes as [Box, Box, Box, Box, Box];
   for (const box of old) box.boot("--kubernetes-audit", "on");
   await one.untilHealthy(3);
@@ -25,7 +26,8 @@ t.test("secure defaults", async (t) => {
   const [before, after, control] = ["before", "after", "control"].map(
     (name) => `${name}-${randomBytes(16).toString("hex")}`,
   );
-  const [backup, recoveryKey] = [join(shop.directory, "backup.db"), join(shop.directory, "recovery-key")];
+  const backup = join(shop.directory, "backup.db");
+  const recoveryKey = join(shop.directory, "recovery-key");
   const readSecrets = (box: Box): Promise<string> =>
     eventually("the Secrets", () =>
       box.kubectl("get secrets -o", "go-template={{range .items}}{{.data.pin | base64decode}} {{end}}"),

@@ -91,7 +91,8 @@ export class Shop {
     this.customer.close();
     await this.network.remove();
     for (const { directory } of this.boxes) {
-      const [from, to] = [join(directory, "log"), logPath(relative(tmpdir(), directory))];
+      const from = join(directory, "log");
+      const to = logPath(relative(tmpdir(), directory));
       if (existsSync(from))
         await cp(from, to, { recursive: true, filter: (path) => !lstatSync(path).isSocket() });
     }
@@ -145,15 +146,19 @@ export class Box {
   boot(...flags: readonly string[]): void {
     if (!this.#isCutOff) this.#network.setCable(this.#nth, "up");
     const agent = [
-      ...[
-        process.execPath,
-        AS_SERVICE.NODE_OPTIONS,
-        this.bundle,
-        "agent",
-        ...(flags.includes("--kubernetes") ? [] : ["--kubernetes", "on"]),
-        ...(flags.includes("--token-file") ? [] : ["--key", this.#key]),
-      ],
-      ...["--mqtt", "0.0.0.0:8883", "--discovery", "mdns", "--socket", "/run/trivet/api.sock", ...flags],
+      process.execPath,
+      AS_SERVICE.NODE_OPTIONS,
+      this.bundle,
+      "agent",
+      ...(flags.includes("--kubernetes") ? [] : ["--kubernetes", "on"]),
+      ...(flags.includes("--token-file") ? [] : ["--key", this.#key]),
+      "--mqtt",
+      "0.0.0.0:8883",
+      "--discovery",
+      "mdns",
+      "--socket",
+      "/run/trivet/api.sock",
+      ...flags,
     ];
     const loop = `while :; do until MALLOC_ARENA_MAX=${AS_SERVICE.MALLOC_ARENA_MAX} "$@" 2>> /var/log/trivet.log; do sleep 2; done; rm /run/again || sleep infinity; done`;
     const [program = "", ...args] = [

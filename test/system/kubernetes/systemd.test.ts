@@ -244,10 +244,8 @@ t.test("the packages, on Debian with systemd", async (t) => {
   await step("with an external etcd over TLS, the objects are stored there", async (t) => {
     const secret = deriveSecret(randomBytes(32));
     const authority = new KubernetesAuthority(secret);
-    const [server, client] = [
-      authority.issue({ user: "etcd", names: ["127.0.0.1"] }),
-      authority.issue({ user: "api" }),
-    ];
+    const server = authority.issue({ user: "etcd", names: ["127.0.0.1"] });
+    const client = authority.issue({ user: "api" });
     const files = {
       "ca.crt": authority.certify(authority),
       "client.crt": client.cert,

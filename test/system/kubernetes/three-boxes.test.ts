@@ -200,7 +200,8 @@ t.test("three boxes with Kubernetes", async (t) => {
   });
 
   await step("the command imports an archive only once, and every box gets its image", async (t) => {
-    const [name, file] = ["trivet.local/once:1", join(shop.directory, "once.tar")];
+    const name = "trivet.local/once:1";
+    const file = join(shop.directory, "once.tar");
     const ctr = ["ctr", "-a", CONTAINERD_SOCKET, "-n", "k8s.io", "images"];
     writeBusyboxImage(file, name, "once");
     await one.trivet("image", "import", file);
@@ -245,7 +246,9 @@ t.test("three boxes with Kubernetes", async (t) => {
       writeFileSync(file, await one.trivet("kubeconfig", "--user", "ana", "--role", role));
       return (words: string) => two.kubectl(`--kubeconfig=${file} ${words}`);
     };
-    const [view, edit, admin] = [await as("view"), await as("edit"), await as("admin")];
+    const view = await as("view");
+    const edit = await as("edit");
+    const admin = await as("admin");
     for (const name of ["shop-1", "shop-2", "shop-3"])
       t.match(await view(`--context=${name} get pods`), "ledger-0");
     await t.rejects(view("get secrets"), /Forbidden/);
@@ -332,7 +335,8 @@ t.test("three boxes with Kubernetes", async (t) => {
   await step("all boxes off, and on again", async (t) => {
     const state = join(three.directory, "lib/trivet-kubernetes");
     const snapshots = join(state, "containerd/io.containerd.snapshotter.v1.overlayfs/snapshots");
-    const [digests, known] = [(await three.listImages()).match(/sha256:\w+/g), readdirSync(snapshots)];
+    const digests = (await three.listImages()).match(/sha256:\w+/g);
+    const known = readdirSync(snapshots);
     writeBusyboxImage(join(shop.directory, "cut.tar"), "trivet.local/cut:1", "a layer of its own");
     await three.trivet("image", "import", join(shop.directory, "cut.tar"));
     // A fetch would discard the half-done import below.

@@ -56,7 +56,8 @@ t.test("troubles of a box that nobody logs in to", async (t) => {
   });
 
   await t.test("an image that another box has imported starts by its digest", async (t) => {
-    const [repository, archive] = ["shop.example:5000/till", join(shop.directory, "till.tar")];
+    const repository = "shop.example:5000/till";
+    const archive = join(shop.directory, "till.tar");
     writeBusyboxImage(archive, `${repository}:2`, "imported");
     await one.trivet("image", "import", archive);
     const [, digest] = /till:2 +\S+ +(\S+)/.exec(await one.listImages()) ?? [];

@@ -42,7 +42,9 @@ export const WEB_SCRIPT = [
 ].join("\n");
 
 const SPREAD = {
-  ...{ maxSkew: 1, topologyKey: "kubernetes.io/hostname", whenUnsatisfiable: "ScheduleAnyway" },
+  maxSkew: 1,
+  topologyKey: "kubernetes.io/hostname",
+  whenUnsatisfiable: "ScheduleAnyway",
   labelSelector: { matchLabels: { app: "web" } },
 };
 

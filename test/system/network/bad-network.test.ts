@@ -113,10 +113,8 @@ t.test("three agents on a network that loses packets and cuts links stay lineari
     { what: "a one-way link is routed around", timesMs: detourMs, goalMs: DETOUR_MS_GOAL },
   ]) {
     timesMs.sort((a, b) => a - b);
-    const [median = Infinity, worst = Infinity] = [
-      timesMs[Math.floor((timesMs.length - 1) / 2)],
-      timesMs.at(-1),
-    ];
+    const median = timesMs[Math.floor((timesMs.length - 1) / 2)] ?? Infinity;
+    const worst = timesMs.at(-1) ?? Infinity;
     t.comment(
       `${what}: with an election timeout of ${ELECTION_MS} ms, worst of ${timesMs.length} ${ms(worst)}`,
     );

@@ -77,13 +77,19 @@ t.test("trivet doctor on two boxes", async (t) => {
     ]);
     const long = [key, Buffer.from(key, "hex").toString("base64"), identity, joinToken, accessToken];
     const short = (): string => randomBytes(6).toString("hex");
-    const [password, mistyped, variable, row] = [short(), short(), short(), short()];
+    const password = short();
+    const mistyped = short();
+    const variable = short();
+    const row = short();
     await agent.execute(["CREATE TABLE cards (number TEXT UNIQUE)", `INSERT INTO cards VALUES ('${row}')`]);
     t.match(await agent.execute([`INSERT INTO cards VALUES ('${row}')`]), { results: [{ error: /UNIQUE/ }] });
 
     // An agent that refuses to start quotes the setting, and here that is a password without its host.
     const refused = new AgentProcess({
-      ...{ name: "n3", directory: join(directory, "n3"), http: 0, mqtt: null },
+      name: "n3",
+      directory: join(directory, "n3"),
+      http: 0,
+      mqtt: null,
       args: ["--peer", `mqtt://shop:${mistyped}`],
     });
     refused.start();
@@ -96,7 +102,8 @@ t.test("trivet doctor on two boxes", async (t) => {
       `reason=${JSON.stringify(`near "${row}": syntax error`)}`,
       `reason="INSERT INTO cards VALUES ('it''s ${row}')"`,
     ];
-    const [logFile, path] = [join(directory, "agent.log"), join(directory, "report.json")];
+    const logFile = join(directory, "agent.log");
+    const path = join(directory, "report.json");
     await writeFile(logFile, [...agent.lines, ...refused.lines, ...leaks].join("\n"));
     await doctor(enter, [...flags, "--token", joinToken, "--log-file", logFile, "--report", path], {
       TRIVET_PEER: `mqtt://shop:${password}@10.77.0.2:1883`,

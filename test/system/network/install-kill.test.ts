@@ -65,7 +65,8 @@ t.test(
       const [copy] = await until("the replica can be read", DEADLINE_MS, () =>
         victim.rows(COPY).catch(() => null),
       );
-      const [held, last] = [Number(copy?.[0]), Number(copy?.[1])];
+      const held = Number(copy?.[0]);
+      const last = Number(copy?.[1]);
       t.equal(held, last, `killed when ${moment.what}: the replica is complete`);
       t.ok(
         held === before || held === rows,

@@ -42,8 +42,14 @@ const CHANGE_TIMEOUT_MS = 10_000;
 const text = { type: "string" } as const;
 const { values } = parseArgs({
   options: {
-    ...{ name: text, data: text, key: text, http: text, mqtt: text, "log-retain": text },
-    ...{ peer: { ...text, multiple: true }, orders: text },
+    name: text,
+    data: text,
+    key: text,
+    http: text,
+    mqtt: text,
+    "log-retain": text,
+    peer: { ...text, multiple: true },
+    orders: text,
   },
 });
 const { orders, ...flags } = values;
@@ -152,12 +158,23 @@ function takePart(clusterId: string, recovered: typeof opened.recovered, isFound
       electionMs: settings.electionTimeoutMs,
       electionMaxMs: settings.electionTimeoutMsMax,
     },
-    ...{ clusterId, memberId: data.memberId, log: opened.log, store: opened.store, recovered, isFounder },
+    clusterId,
+    memberId: data.memberId,
+    log: opened.log,
+    store: opened.store,
+    recovered,
+    isFounder,
     epoch: data.epoch,
     createPlanner: (parts) => new IdlePlanner(parts),
     keys: PROVISIONAL_KEYS,
     onEnded: () => undefined,
-    ...{ logRetainBytes: settings.logRetainBytes, diskWatch, bus, clock, random, logger, onFailed: fail },
+    logRetainBytes: settings.logRetainBytes,
+    diskWatch,
+    bus,
+    clock,
+    random,
+    logger,
+    onFailed: fail,
   });
   meet(member);
 }
@@ -183,7 +200,8 @@ const { clusterId } = data;
 if (clusterId !== null) takePart(clusterId, await alignLog(opened), false);
 bus.announce(buildPresence(status(), []));
 setInterval(() => bus.announce(buildPresence(status(), [])), ANNOUNCE_MS);
-const [sql, objects] = [services.sql, services.objects];
+const sql = services.sql;
+const objects = services.objects;
 await startApiServer({
   scope,
   listen: settings.http,

@@ -33,7 +33,11 @@ export class OrderedCluster {
       const name = `n${nth + 1}`;
       const others = peers.filter((_, other) => other !== nth).flat();
       const agent = new AgentProcess({
-        ...{ name, directory: join(directory, name), http, mqtt, program: [CHILD] },
+        name,
+        directory: join(directory, name),
+        http,
+        mqtt,
+        program: [CHILD],
         args: [...others, "--orders", String(order), ...args],
       });
       orders.set(agent, order);

@@ -13,8 +13,11 @@ import { bothWays } from "./virtual-network.ts";
 /** Bank transfers and list appends from 20 clients at three boxes, while leaders are killed and frozen, links are cut and clients die. */
 
 const ROUNDS = parameter("ROUNDS", 4);
-const [CLIENTS, ACCOUNTS, BALANCE] = [20, 8, 100];
-const [FAULT_MS, CALM_MS] = [3_500, 4_000];
+const CLIENTS = 20;
+const ACCOUNTS = 8;
+const BALANCE = 100;
+const FAULT_MS = 3_500;
+const CALM_MS = 4_000;
 /** Clients move on to new lists after this many transactions, so that reads stay short. */
 const TRANSACTIONS_PER_LIST = 100;
 
@@ -46,7 +49,8 @@ class Workload {
   }
 
   async transact(session: HranaSession, body: (session: HranaSession, steps: ListStep[]) => Promise<void>) {
-    const [steps, called] = [[] as ListStep[], performance.now()];
+    const steps = [] as ListStep[];
+    const called = performance.now();
     let outcome: ListTransaction["outcome"] = "aborted";
     try {
       await session.run("BEGIN");
@@ -70,7 +74,8 @@ class Workload {
 
   /** Computes the balances in the client, so that a lost update changes the total. */
   readonly #transfer = async (session: HranaSession): Promise<void> => {
-    const [from, amount] = [below(ACCOUNTS), 1 + below(20)];
+    const from = below(ACCOUNTS);
+    const amount = 1 + below(20);
     for (const [id, change] of [
       [from, -amount],
       [(from + 1 + below(ACCOUNTS - 1)) % ACCOUNTS, amount],
@@ -102,7 +107,8 @@ class Workload {
 
   /** Reads every list and the total, outside any transaction. */
   async readAll(session: HranaSession): Promise<void> {
-    const [steps, called] = [[] as ListStep[], performance.now()];
+    const steps = [] as ListStep[];
+    const called = performance.now();
     for (const key of new Set(this.history.flatMap((each) => each.steps.map((step) => step.key))))
       steps.push(await read(session, key));
     this.history.push({ name: "the last", called, ended: performance.now(), outcome: "committed", steps });

@@ -126,7 +126,8 @@ export class VirtualNetwork {
 
   /** Lets a host reach only `other` from now on. The rules are on the bridge, because this machine's nft may crash on a newer kube-proxy's. */
   async confine(host: number, other: number): Promise<void> {
-    const [own, allowed] = [`port${host + 1}`, `port${other + 1}`];
+    const own = `port${host + 1}`;
+    const allowed = `port${other + 1}`;
     const rules = `iifname ${own} oifname != ${allowed} drop; oifname ${own} iifname != ${allowed} drop;`;
     await ip(
       "netns",

@@ -46,7 +46,8 @@ t.test("a fleet installs its distribution's security updates", async (t) => {
   const office = await HeadOffice.open(t, desk.place);
   execFileSync("mount", ["--mkdir", "--bind", office.directory, desk.pathOf("home/ops/shop")]);
   await Promise.all(machines.hosts.map((host) => host.boot()));
-  const [pilot, kiosk] = [new SystemdSite("0001", three), new SystemdSite("0002", [lone])];
+  const pilot = new SystemdSite("0001", three);
+  const kiosk = new SystemdSite("0002", [lone]);
   t.teardown(() => Promise.all([pilot.end(), kiosk.end()]));
   const hosts = [...three, lone];
   const onAll = (script: string) => Promise.all(hosts.map((host) => sh(host, script)));

@@ -21,8 +21,14 @@ t.test("root cannot skip a minor version of Kubernetes by installing a system", 
     });
     const env = {
       ...process.env,
-      ...{ FW_PHASE: "check", FW_KIND: "system", FW_VERSION: "1+5", FW_NUMBER: "5", FW_MAY_DOWNGRADE: "1" },
-      ...{ FW_FILE: join(cwd, "root_5.gz"), FW_STATE_DIR: cwd, FW_TXN_ID: "1" },
+      FW_PHASE: "check",
+      FW_KIND: "system",
+      FW_VERSION: "1+5",
+      FW_NUMBER: "5",
+      FW_MAY_DOWNGRADE: "1",
+      FW_FILE: join(cwd, "root_5.gz"),
+      FW_STATE_DIR: cwd,
+      FW_TXN_ID: "1",
     };
     const args = ["--mount", "sh", "-ec", ON_FLASHED_BOX, "box", projectPath("firmware-hooks/system")];
     return spawnSync("unshare", args, { cwd, env, encoding: "utf8" });

@@ -151,7 +151,8 @@ t.test("three boxes install what the fleet's document names", async (t) => {
   });
 
   await t.test("a file that is still being uploaded to the server is waited for", async (t) => {
-    const [scale, path] = [await build("scale", "1"), office.path("www/scale-1.tvt")];
+    const scale = await build("scale", "1");
+    const path = office.path("www/scale-1.tvt");
     const whole = await readFile(path);
     await writeFile(path, whole.subarray(0, 1_000));
     await office.publish({ software: { scale } });

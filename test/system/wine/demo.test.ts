@@ -38,7 +38,8 @@ t.test("three nodes under Wine", async (t) => {
   /** Input and output are files: under Wine, Node cannot use a Unix pipe. */
   const start = (...args: readonly string[]) => {
     const path = join(prefix, `output-${count++}`);
-    const [from, to] = [openSync(input, "r"), openSync(path, "w")];
+    const from = openSync(input, "r");
+    const to = openSync(path, "w");
     const child = spawn("unshare", [...WINE, "node.exe", ...args], { cwd, env, stdio: [from, to, to] });
     for (const file of [from, to]) closeSync(file);
     const output = (): string => readFileSync(path, "utf8");

@@ -17,8 +17,17 @@ function statusWithLink(host: string): AgentStatus {
 }
 
 const member = (nodeId: string, https: string | null): MemberStatus => ({
-  ...{ nodeId, memberId: nodeId, name: nodeId, role: "voter", reachable: true, replication: null },
-  ...{ api: LOCAL, https, etcd: null, awayMs: null, host: null },
+  nodeId,
+  memberId: nodeId,
+  name: nodeId,
+  role: "voter",
+  reachable: true,
+  replication: null,
+  api: LOCAL,
+  https,
+  etcd: null,
+  awayMs: null,
+  host: null,
 });
 
 /** The address of `asked` that `a1` returns to a client that reached it as `host`. */
@@ -31,7 +40,8 @@ function addressFor(
   const incoming = new IncomingMessage(new Socket());
   Object.assign(incoming, { httpVersion: "1.1", headers: { host }, headersDistinct: { host: [host] } });
   const outgoing = new ServerResponse(incoming);
-  const [target, parameters] = [parseRequestTarget("/nodes"), new QueryString("")];
+  const target = parseRequestTarget("/nodes");
+  const parameters = new QueryString("");
   return apiFor(
     asked,
     {

@@ -246,7 +246,8 @@ t.test("encodeResults() streams a long response in chunks", async (t) => {
   const values = Array.from({ length: 5_000 }, (_, nth) => [nth, "\u{1f3d4} é".repeat(20)]);
   const plain = { associative: false, blobArray: false, pretty: false };
   const result = { kind: "rows", columns: ["n", "a"], types: ["", ""], values } as const;
-  let [looks, turns] = [0, 0];
+  let looks = 0;
+  let turns = 0;
   const clock = {
     // Simulate one row per millisecond. The encoder reads the clock every 32 rows.
     nowMs: () => 32 * looks++,

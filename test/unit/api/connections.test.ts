@@ -23,7 +23,9 @@ const LAST = `GET /livez HTTP/1.1\r\n${HOST}\r\nConnection: close\r\n\r\n`;
 /** A result of 24 MiB, of which the kernel buffers 2 to 6. Two of these use up the budget for unsent read responses. */
 const LARGE: CommandResult = [
   {
-    ...{ kind: "rows", columns: ["a"], types: [""] },
+    kind: "rows",
+    columns: ["a"],
+    types: [""],
     values: Array.from({ length: 192 }, () => ["x".repeat(128 * 1024)]),
   },
 ];
@@ -219,7 +221,9 @@ t.test("1,000 idle local connections lock no client out, and a watch continues",
   const objects = new StillObjects();
   const hourMs = 3_600_000;
   const timeouts = {
-    ...{ headersTimeout: hourMs, requestTimeout: hourMs, keepAliveTimeout: hourMs },
+    headersTimeout: hourMs,
+    requestTimeout: hourMs,
+    keepAliveTimeout: hourMs,
     connectionsCheckingInterval: hourMs,
   };
   const { port, url } = await start(t, { objects, timeouts });
@@ -234,7 +238,10 @@ t.test("1,000 idle local connections lock no client out, and a watch continues",
 });
 
 t.test("ConnectionLimiter closes the connection that has been idle longest", (t) => {
-  const [one, two, three, four] = [new Socket(), new Socket(), new Socket(), new Socket()];
+  const one = new Socket();
+  const two = new Socket();
+  const three = new Socket();
+  const four = new Socket();
   let busy = [one];
   const limiter = new ConnectionLimiter(3, () => busy);
   for (const socket of [one, two, three]) limiter.accept(socket);

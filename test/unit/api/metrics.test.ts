@@ -141,7 +141,9 @@ t.test("the log shows node names instead of IDs, unless two nodes share a name",
   const [till, office, spare] = ["a", "b", "c"].map((digit) => digit.repeat(32)) as [string, string, string];
   const nodeNames = new Map([[till, "till"]]);
   const logger = createLineLogger({
-    ...{ level: () => "info", journal: true, nodeNames },
+    level: () => "info",
+    journal: true,
+    nodeNames,
     write: (line) => lines.push(line),
   });
   const logLine = () => logger.log("info", `${till} is gone.`, { voters: [`${till}.00000001`, office] });

@@ -10,7 +10,8 @@ import { newCertificate } from "../../harness/new-certificate.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
 t.test("the API on the network", async (t) => {
-  const [first, second] = [newCertificate(), newCertificate()];
+  const first = newCertificate();
+  const second = newCertificate();
   let pair = { cert: "", key: "" };
   const clock = new ManualClock();
   const { networkUrl, close, log } = await start(t, { clock, certificate: async () => pair });

@@ -36,7 +36,8 @@ async function ask(socket: Socket, text: string): Promise<string> {
 
 t.test("a body may arrive after its headers", async (t) => {
   const { port } = await start(t, { sql, clock: new ManualClock() });
-  const [socket, other] = [await open(port), await open(port)];
+  const socket = await open(port);
+  const other = await open(port);
   t.teardown(() => [socket, other].map((each) => each.destroy()));
   socket.write(HEAD + BODY.slice(0, 3));
   // Once this response arrives, the server has read the earlier bytes.
@@ -50,7 +51,8 @@ t.test("a pipelined request waits for the response to the previous one", async (
   const execute: SqlService["execute"] = (...request) =>
     new Promise((resolve) => begun.push(() => resolve(sql.execute(...request))));
   const { port } = await start(t, { sql: { ...sql, execute }, clock: new ManualClock() });
-  const [socket, other] = [await open(port), await open(port)];
+  const socket = await open(port);
+  const other = await open(port);
   t.teardown(() => other.destroy());
   for (const request of [HEAD + BODY, HEAD.replace("execute", "query") + BODY.replace("1", "2"), LIVE]) {
     socket.write(request);
@@ -79,7 +81,8 @@ t.test("a pipelined request is not run once its connection is closed", async (t)
   const objects = { ...noObjects, get: async () => ({ revision: 1, object }) };
   const clock = new ManualClock();
   const { port } = await start(t, { sql: { ...sql, execute }, objects, clock });
-  const [socket, other] = [await open(port), await open(port)];
+  const socket = await open(port);
+  const other = await open(port);
   t.teardown(() => [socket, other].map((each) => each.destroy()));
   socket.on("error", () => undefined).write(LIVE.replace("/livez", "/objects/a/b/c"));
   await once(socket, "readable");
@@ -92,39 +95,41 @@ t.test("a pipelined request is not run once its connection is closed", async (t)
 });
 
 const FIELDS = [
-  ...[
-    "Host: localhost",
-    "Host: evil.example",
-    "Content-Length: 0",
-    "Content-Length: 012",
-    "Content-Length: +12",
-  ],
-  ...["Transfer-Encoding: chunked", "Transfer-Encoding : chunked", "Expect: 100-continue", "Expect: more"],
-  ...[
-    "Connection: close",
-    "Connection: Keep-Alive",
-    "Connection: upgrade",
-    "Upgrade: h2c",
-    "Proxy-Connection: close",
-  ],
-  ...[
-    "Origin: http://evil.example",
-    "Sec-Fetch-Site: cross-site",
-    "Content-Encoding: gzip",
-    "Authorization: Bearer x",
-  ],
-  ...["Constructor: 1", "__proto__: 1", "Empty:", "Folded: a\r\n b", `Long: ${"x".repeat(17_000)}`],
+  "Host: localhost",
+  "Host: evil.example",
+  "Content-Length: 0",
+  "Content-Length: 012",
+  "Content-Length: +12",
+  "Transfer-Encoding: chunked",
+  "Transfer-Encoding : chunked",
+  "Expect: 100-continue",
+  "Expect: more",
+  "Connection: close",
+  "Connection: Keep-Alive",
+  "Connection: upgrade",
+  "Upgrade: h2c",
+  "Proxy-Connection: close",
+  "Origin: http://evil.example",
+  "Sec-Fetch-Site: cross-site",
+  "Content-Encoding: gzip",
+  "Authorization: Bearer x",
+  "Constructor: 1",
+  "__proto__: 1",
+  "Empty:",
+  "Folded: a\r\n b",
+  `Long: ${"x".repeat(17_000)}`,
 ];
 const TARGETS = [
-  ...[
-    "/db/query",
-    "/db/query?q=SELECT+2",
-    "/db/request?pretty",
-    "/db/execute?timeout=0",
-    "/db/execute#",
-    "/db/execute/",
-  ],
-  ...["/objects/a/b/..", "/objects/a/b/%ff", "/objects/node/b/c", "http://localhost/db/execute"],
+  "/db/query",
+  "/db/query?q=SELECT+2",
+  "/db/request?pretty",
+  "/db/execute?timeout=0",
+  "/db/execute#",
+  "/db/execute/",
+  "/objects/a/b/..",
+  "/objects/a/b/%ff",
+  "/objects/node/b/c",
+  "http://localhost/db/execute",
 ];
 const BYTES = ["", " ", "\t", "\r", "\n", "\r\n", "\0", ":", ",", "0", "9", "%", "\x7f", "\xff"];
 

@@ -11,8 +11,17 @@ import { noDatabase } from "../../harness/api/no-database.ts";
 import { sampleStatus } from "../../harness/api/sample-status.ts";
 
 const member = (nodeId: string, more: Partial<MemberStatus> = {}): MemberStatus => ({
-  ...{ nodeId, memberId: nodeId, name: nodeId, role: "voter", reachable: true, replication: null },
-  ...{ api: `http://${nodeId}:4001`, https: null, etcd: null, awayMs: null, host: null },
+  nodeId,
+  memberId: nodeId,
+  name: nodeId,
+  role: "voter",
+  reachable: true,
+  replication: null,
+  api: `http://${nodeId}:4001`,
+  https: null,
+  etcd: null,
+  awayMs: null,
+  host: null,
   ...more,
 });
 

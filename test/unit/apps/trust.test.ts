@@ -13,14 +13,18 @@ import { formatKeyLine } from "../../../agent/protocol/keys/signature.ts";
 import { parseState, revisionOf } from "../../../agent/services/apps/site/app-state.ts";
 
 const newKey = () => generateKeyPairSync("ed25519").privateKey;
-const [artifactKey, teamKey, fleetKey] = [newKey(), newKey(), newKey()];
+const artifactKey = newKey();
+const teamKey = newKey();
+const fleetKey = newKey();
 const team = {
   role: "reader",
   hosts: [],
   keys: [{ name: "ci", key: formatKeyLine(teamKey), expiresS: 1_000 }],
 } as const;
 const trustWith = (more: Partial<CatalogEntry> = {}) => ({
-  ...{ fleet: "shop", app: "till", artifactKeys: [artifactKey] },
+  fleet: "shop",
+  app: "till",
+  artifactKeys: [artifactKey],
   entry: { namespace: "till", sinceS: 0, team, ...more },
 });
 const sign = (key: KeyObject, version: number, app = "till") =>
@@ -40,7 +44,8 @@ t.test("an expired key ships nothing new, but a new site gets what it has shippe
 });
 
 t.test("a revocation keeps one document, and its version blocks no successor", async (t) => {
-  const [shipped, backdated] = [sign(teamKey, 900), sign(teamKey, 899)];
+  const shipped = sign(teamKey, 900);
+  const backdated = sign(teamKey, 899);
   const trust = trustWith({ team: { ...team, keys: [] }, sinceS: 50, kept: digestOf(shipped) });
   t.equal(openAppDocument(shipped, trust, 60).version, 50);
   t.throws(() => openAppDocument(backdated, trust, 0), /revoked/);

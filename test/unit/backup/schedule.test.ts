@@ -18,12 +18,15 @@ import { SimRandom } from "../../sim/model/sim-random.ts";
 const HOUR_MS = 3_600_000;
 const ACCESS = {
   ...({ protocol: "rest", url: "https://server/0421", password: "" } as const),
-  ...{ authorities: null, proxy: null, bytesPerS: null },
+  authorities: null,
+  proxy: null,
+  bytesPerS: null,
 };
 
 /** Objects of one kind, in memory. */
 function createObjects(): ObjectsService {
-  const [byName, log] = [new Map<string, StoredObject>(), [] as ObjectChange[]];
+  const byName = new Map<string, StoredObject>();
+  const log = [] as ObjectChange[];
   return {
     ...noObjects,
     get: async ({ name }) => ({ revision: log.length, object: byName.get(name) ?? null }),
@@ -59,14 +62,25 @@ async function openSite(t: Test) {
   const start = async (nodeId: string) => {
     site.peers.set(nodeId, { nodeId, epoch: 1, up: true, suspect: false, presence: null });
     const options = {
-      ...{ scope: scopeFor(t, clock), clock, random: new SimRandom(1), logger: { log: () => undefined } },
-      ...{ nodeId, objects, clusterId: () => "c1", epoch: () => 1, bus: { peers: () => site.peers } },
+      scope: scopeFor(t, clock),
+      clock,
+      random: new SimRandom(1),
+      logger: { log: () => undefined },
+      nodeId,
+      objects,
+      clusterId: () => "c1",
+      epoch: () => 1,
+      bus: { peers: () => site.peers },
     };
     const ledger = new Ledger(options, () => turn.onChanged());
     const turn: Turn = new Turn(options, ledger);
     await until("the ledger", DEADLINE_MS, async () => ledger.isLoaded || null);
     const schedule = new Schedule({
-      ...{ ...options, ledger, turn, settings: { backupIntervalS: 86_400 }, resticPath: "" },
+      ...options,
+      ledger,
+      turn,
+      settings: { backupIntervalS: 86_400 },
+      resticPath: "",
       repository: () => ({ id: "1", access: ACCESS, create: async () => ({ unprunedMs: site.skippedMs }) }),
       sources: () => site.sources,
     });

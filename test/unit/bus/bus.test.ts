@@ -161,7 +161,8 @@ t.test("datagrams that a Bus would not send", async (t) => {
   const a = await openBus("a");
   /** A raw client that has exchanged presence with a, so that it can encrypt any bytes for a. */
   const meet = async (digit: string, epoch: number) => {
-    const [nodeId, cipher] = [nodeIdOf(digit), cipherOf(digit)];
+    const nodeId = nodeIdOf(digit);
+    const cipher = cipherOf(digit);
     const { client } = await rawClient(urlOf(a), { clientId: `${nodeId}-raw` });
     client.on("message", (_topic, payload) => cipher.decryptPresence(nodeIdOf("a"), payload));
     await client.subscribeAsync(presenceFilter(CLUSTER));

@@ -291,7 +291,8 @@ t.test("parseNodeTopic() and parseBrokerUrl() accept only their own formats", as
 t.test(
   "encodePublish() matches mqtt-packet, and decodePublish() accepts only one complete packet of that form",
   async (t) => {
-    const [topic, limit] = ["a/b", 3_000_000];
+    const topic = "a/b";
+    const limit = 3_000_000;
     const packetOf = (payload: Buffer, flags = {}): Buffer =>
       generate({ cmd: "publish", topic, payload, qos: 0, retain: false, dup: false, messageId: 1, ...flags });
     // Test both sides of each size at which the Remaining Length field grows by a byte.

@@ -41,7 +41,10 @@ const BOTH = { keys: [...ringOf(KEY).keys, { number: 2, secret: OTHER_KEY }], re
 /** The cipher of the node whose ID begins with `digit`. */
 const cipherOf = (digit: string, over: { readonly cluster?: string; readonly ring?: KeyRing } = {}) =>
   new ClusterCipher({
-    ...{ identity: identityOf(digit).identity, ring: ringOf(KEY), cluster: CLUSTER, peersMax: 4 },
+    identity: identityOf(digit).identity,
+    ring: ringOf(KEY),
+    cluster: CLUSTER,
+    peersMax: 4,
     ...over,
   });
 
@@ -156,7 +159,8 @@ t.test("ClusterCipher", async (t) => {
 
   await t.test("drops a redundant presence only if it knows the process and uses the key", async (t) => {
     const ring = { ...BOTH, inUse: 1 };
-    const [sender, receiver] = [cipherOf("a", { ring }), cipherOf("b", { ring })];
+    const sender = cipherOf("a", { ring });
+    const receiver = cipherOf("b", { ring });
     const hear = (from: ClusterCipher) =>
       receiver.decryptPresence(A, from.encryptPresence(said(A)), () => true);
     t.match(hear(sender), { nodeId: A });
@@ -217,7 +221,8 @@ t.test("ClusterCipher", async (t) => {
   });
 
   await t.test("rejects forged packets without a stack trace, which would dominate the cost", async (t) => {
-    const [one, other] = [cipherOf("a"), cipherOf("b")];
+    const one = cipherOf("a");
+    const other = cipherOf("b");
     introduce(one, other, B);
     introduce(other, one, A);
     const forged = flip(encrypted(one, B, "x"), 8 * 30);
@@ -276,7 +281,8 @@ t.test("ClusterCipher", async (t) => {
 });
 
 t.test("ClusterCipher with several cluster keys", async (t) => {
-  const [a, b] = [cipherOf("a"), cipherOf("b")];
+  const a = cipherOf("a");
+  const b = cipherOf("b");
   introduce(a, b, B);
   introduce(b, a, A);
   const isHeard = (): boolean =>
@@ -301,7 +307,8 @@ t.test("ClusterCipher with several cluster keys", async (t) => {
   });
 
   await t.test("rejects everything under a retired key except wills", async (t) => {
-    const [one, other] = [cipherOf("a"), cipherOf("b")];
+    const one = cipherOf("a");
+    const other = cipherOf("b");
     introduce(one, other, B);
     introduce(other, one, A);
     const messages = [encrypted(one, B, "x"), one.encryptPresence(said(A))] as const;

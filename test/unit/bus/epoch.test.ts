@@ -103,13 +103,11 @@ t.test("Epoch", async (t) => {
     const scope = testScope(clock);
     const own: Epoch = new Epoch({
       scope,
-      ...{
-        epoch,
-        limits: { retakeMs, retakeAfterEndMs },
-        clock,
-        random: testRandom,
-        logger: quietLogger,
-      },
+      epoch,
+      limits: { retakeMs, retakeAfterEndMs },
+      clock,
+      random: testRandom,
+      logger: quietLogger,
       keepEpoch: async (next) => {
         t.not(own.current, next, "the epoch is not used before it is durable");
         kept.push(next);
@@ -197,13 +195,11 @@ t.test("Epoch", async (t) => {
     const scope = testScope(clock);
     const own = new Epoch({
       scope,
-      ...{
-        epoch: 5,
-        limits: { retakeMs, retakeAfterEndMs },
-        clock,
-        random: testRandom,
-        logger: quietLogger,
-      },
+      epoch: 5,
+      limits: { retakeMs, retakeAfterEndMs },
+      clock,
+      random: testRandom,
+      logger: quietLogger,
       keepEpoch: async () => {
         tries += 1;
         if (tries === 1) throw new Error("ENOSPC");

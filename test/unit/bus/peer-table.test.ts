@@ -53,13 +53,17 @@ t.test("PeerTable", async (t) => {
   await t.test("a table that skips redundant messages behaves like one that observes all", async (t) => {
     const small = fc.integer({ min: 0, max: 2 });
     const step = fc.record({
-      ...{ broker: fc.constantFrom(OWN_BROKER, "h1", "h2"), epoch: fc.constantFrom(1, 1, 1, 2) },
-      ...{ revision: small, connection: small, isClaim: fc.boolean() },
+      broker: fc.constantFrom(OWN_BROKER, "h1", "h2"),
+      epoch: fc.constantFrom(1, 1, 1, 2),
+      revision: small,
+      connection: small,
+      isClaim: fc.boolean(),
       kind: fc.constantFrom("up", "up", "up", "up", "will", "lost"),
     });
     let skipped = 0;
     const property = fc.property(fc.array(step, { maxLength: 40, size: "max" }), (steps) => {
-      const [all, few] = [tableWithEvents(), tableWithEvents()];
+      const all = tableWithEvents();
+      const few = tableWithEvents();
       const stateOf = ({ table, events }: typeof all) =>
         JSON.stringify([events, [...table.peers], [...table.claims()], table.brokersOf(A)]);
       return steps.every(({ broker, kind, epoch, revision, connection, isClaim }) => {

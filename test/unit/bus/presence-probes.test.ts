@@ -41,16 +41,16 @@ t.test("nodes whose presence a site broker retains", async (t) => {
     const { identity, nodeId } = identityOf("a");
     const idOfB = identityOf("b").nodeId;
     const a = await openTestBus({
-      ...{
-        cluster: CLUSTER,
-        nodeId,
-        epoch: 1,
-        keepEpoch: async () => undefined,
-        ...onSite,
-        identity,
-        ring: ringOf(clusterKey),
-      },
-      ...{ clock: systemClock, random: testRandom, logger: quietLogger },
+      cluster: CLUSTER,
+      nodeId,
+      epoch: 1,
+      keepEpoch: async () => undefined,
+      ...onSite,
+      identity,
+      ring: ringOf(clusterKey),
+      clock: systemClock,
+      random: testRandom,
+      logger: quietLogger,
     });
     t.teardown(() => a.close());
     await eventually("a has heard of b", () => a.peers().get(idOfB)?.presence?.name === "b");

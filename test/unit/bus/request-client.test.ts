@@ -27,7 +27,10 @@ t.test("RequestClient accepts a refusal only from the process that it sent the r
   const ask = (): Promise<Uint8Array> => client.request(B, "write", new Uint8Array(0), { timeoutMs: 1_000 });
   const refusalOf = (id = -1) =>
     REPLY.encode({ kind: "error", requester: OURS, id, code: "not-leader", message: "x" });
-  const [asked, restarted, unknown, done] = [ask(), ask(), ask(), ask()];
+  const asked = ask();
+  const restarted = ask();
+  const unknown = ask();
+  const done = ask();
   t.ok(client.receive(B, refusalOf(ids[0]), 7));
   await t.rejects(asked, { code: "not-leader" });
   // A duplicate of the request reached the node's next process.

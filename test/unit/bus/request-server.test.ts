@@ -6,8 +6,12 @@ import { ManualClock } from "../../harness/manual-clock.ts";
 import { testScope } from "../../harness/test-scope.ts";
 
 const SLOW = {
-  ...{ requester: 1, id: 1, method: "slow" },
-  ...{ remainingMs: 60_000, silenceMs: 0, body: new Uint8Array(0) },
+  requester: 1,
+  id: 1,
+  method: "slow",
+  remainingMs: 60_000,
+  silenceMs: 0,
+  body: new Uint8Array(0),
 };
 
 t.test("RequestServer sends keep-alives during a request if the client asks for them", async (t) => {

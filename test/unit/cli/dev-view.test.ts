@@ -7,7 +7,10 @@ import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 function viewOf(name: string, role: "leader" | "follower" | null, term = 1): DevNodeView {
   const status = { raft: { role, term } } as AgentStatus;
   return {
-    ...{ name, api: "", pid: undefined, reason: "" },
+    name,
+    api: "",
+    pid: undefined,
+    reason: "",
     ...(role === null ? { state: "killed", status: undefined } : { state: "up", status }),
   };
 }

@@ -8,8 +8,17 @@ import { projectPath } from "../../harness/project.ts";
 
 /** Everything that users read or that a box runs. */
 const PLACES = [
-  ...["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "docs", "examples", "configs"],
-  ...["agent", "firmware-hooks", "packaging", "systemd"],
+  "README.md",
+  "CHANGELOG.md",
+  "CONTRIBUTING.md",
+  "SECURITY.md",
+  "docs",
+  "examples",
+  "configs",
+  "agent",
+  "firmware-hooks",
+  "packaging",
+  "systemd",
 ];
 
 /** The program's name, and the rest of its command line. That ends at a shell operator, a quote or the end of a clause. */

@@ -51,8 +51,11 @@ t.test("follow() applies live settings now, and reports those that need a restar
   const start = box(t);
   const live = await start();
   const wanted = {
-    ...{ "log-level": "debug", "backup-keep": 3 },
-    ...{ "backup-dir": "/srv/backups", "certificate-life": 7_776_000, "http-origin": [] },
+    "log-level": "debug",
+    "backup-keep": 3,
+    "backup-dir": "/srv/backups",
+    "certificate-life": 7_776_000,
+    "http-origin": [],
   };
   await live.follow(fromFleet(wanted), false);
   t.strictSame(live.pending?.names, ["backup-dir"]);

@@ -169,7 +169,8 @@ t.test("loadSettings() reads labels from flags, a variable, and a map in the fil
   t.strictSame(load({ env: { TRIVET_LABEL: "domain=rack-2, floor=3" } }).labels, labels);
   t.strictSame(load({ yaml: "labels:\n  domain: rack-2\n  floor: 3\nvoter: never" }), {
     ...load({}),
-    ...{ labels, voter: "never" },
+    labels,
+    voter: "never",
   });
   const plain = [
     "08",
@@ -198,7 +199,8 @@ t.test("loadSettings() reads labels from flags, a variable, and a map in the fil
   const numbers = "heartbeat-ms: 1e2\nbody-limit: 0x10000\nbackup-keep: 5";
   t.match(load({ yaml: numbers }), { heartbeatMs: 100, bodyBytesMax: 65536, backupKeep: 5 });
   t.match(load({ yaml: "mqtt: False\nhttps: OFF\nsocket: FALSE" }), {
-    ...{ mqtt: null, socket: null },
+    mqtt: null,
+    socket: null,
   });
   for (const nothing of ["null", "~", "Null", ""])
     t.throws(() => load({ yaml: `backup-dir: ${nothing}` }), { message: /backup-dir/ }, nothing);
@@ -534,13 +536,11 @@ t.test(
       labels: { value: { domain: "north" }, origin: "site" },
     };
     const { settings, sources } = loadSettings({
-      ...{
-        flags: { "log-level": "warn" },
-        env: {},
-        machine: { hostname: "box-7" },
-        readFile: () => "",
-        remote,
-      },
+      flags: { "log-level": "warn" },
+      env: {},
+      machine: { hostname: "box-7" },
+      readFile: () => "",
+      remote,
     });
     t.match(settings, { logLevel: "warn", voter: "never", labels: { domain: "north" } });
     t.match(Object.fromEntries(sources), {

@@ -75,7 +75,8 @@ t.test(
   async (t) => {
     // "a" led before that time, and `firstLeader` right after it. Then "b" leads and runs the detector.
     const markedAfterMs = (leaderlessMs: number, firstLeader: string): number | null => {
-      const [detector, grace] = [new FailureDetector(() => undefined), new ReconnectGrace()];
+      const detector = new FailureDetector(() => undefined);
+      const grace = new ReconnectGrace();
       grace.note("a", 900, 0);
       for (const ms of [0, leaderlessMs / 2]) grace.note(null, 900, ms);
       grace.note(firstLeader, 900, leaderlessMs);
@@ -182,7 +183,8 @@ t.test("which pods move, and which wait for the fence", async (t) => {
 
 t.test("missingImages() prefers archives, and never replaces one", async (t) => {
   const image = (digest: string, isArchived: boolean) => ({ name: "till:1", digest, bytes: 1, isArchived });
-  const [pulled, archived] = [image("a", false), image("b", true)];
+  const pulled = image("a", false);
+  const archived = image("b", true);
   t.strictSame(missingImages([], [pulled], []), [pulled]);
   t.strictSame(missingImages([], [pulled, archived], []), [archived]);
   t.strictSame(missingImages([pulled], [pulled, archived], []), [archived]);
@@ -211,7 +213,8 @@ t.test("findKubernetesMode() looks at the memory once", async (t) => {
       { settings: { kubernetes }, manager: {}, directory },
       { has: (path) => paths.includes(path), availableBytes: () => mib * 2 ** 20 },
     );
-  const [large, small] = [new MemoryDirectory(), new MemoryDirectory()];
+  const large = new MemoryDirectory();
+  const small = new MemoryDirectory();
   t.equal(await modeOf(large, 100, []), "absent");
   t.equal(await modeOf(large, 1_024), "on");
   const used = [HOST_SOCKET, STATE_DIRECTORY, `${STATE_DIRECTORY}/containerd`];

@@ -24,8 +24,12 @@ const [old, next, stranger] = [1, 2, 3].map(() => generateKeyPairSync("ed25519")
 ];
 const identity = generateKeyPairSync("ed25519").privateKey;
 const ENROLMENT = JSON.stringify({
-  ...{ fleet: "shop", site: "0421", broker: "mqtt://broker:1883", operators: [toPem(old.publicKey)] },
-  ...{ identity: identity.export({ type: "pkcs8", format: "pem" }), later: "kept" },
+  fleet: "shop",
+  site: "0421",
+  broker: "mqtt://broker:1883",
+  operators: [toPem(old.publicKey)],
+  identity: identity.export({ type: "pkcs8", format: "pem" }),
+  later: "kept",
 });
 
 function signed(document: Partial<FleetDocument>, ...keys: readonly KeyObject[]): Buffer {

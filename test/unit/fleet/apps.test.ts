@@ -6,7 +6,8 @@ import { sealValue } from "../../../agent/protocol/documents/fleet-document.ts";
 import { appTexts, storeApps, writeAppFiles } from "../../../agent/services/fleet/apps.ts";
 
 const enrolment = {
-  ...{ fleet: "shop", site: "0421" },
+  fleet: "shop",
+  site: "0421",
   identity: generateKeyPairSync("ed25519").privateKey,
 } as Enrolment;
 

@@ -17,7 +17,8 @@ import { formatSignature, signWith } from "../../../agent/protocol/keys/signatur
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const SHOP: FleetDocument = {
-  ...{ fleet: "shop", version: 7 },
+  fleet: "shop",
+  version: 7,
   settings: { "log-level": "warn", "backup-keep": 3 },
   apps: { till: { currency: "EUR", receipt: { width: 32, logo: "tea" } } },
 };
@@ -194,7 +195,10 @@ t.test("desiredState() applies the fleet's rules to its base document, then the 
     { for: { node: ["till-2", "till-3"] }, set: { settings: { voter: "never" } } },
   ];
   const site: FleetDocument = {
-    ...{ fleet: "shop", site: "0421", version: 1, labels: { region: "north" } },
+    fleet: "shop",
+    site: "0421",
+    version: 1,
+    labels: { region: "north" },
     settings: { "log-level": null },
     apps: { till: { receipt: { logo: null } } },
   };

@@ -13,7 +13,10 @@ import { followSuccessions, signSuccession } from "../../../agent/protocol/keys/
 const newKey = () => generateKeyPairSync("ed25519").privateKey;
 
 t.test("findThefts() follows only the part of an order that the site has not carried out", async (t) => {
-  const [grantKey, first, second, third] = [newKey(), newKey(), newKey(), newKey()];
+  const grantKey = newKey();
+  const first = newKey();
+  const second = newKey();
+  const third = newKey();
   const early = { sinceMs: 1, staying: ["a", "b"], tokenRevision: 3 };
   const late = { sinceMs: 2, staying: ["b", "d"], tokenRevision: null };
   const replaced = [

@@ -40,7 +40,8 @@ t.test("both directions arrive intact when messages are lost, repeated and reord
   const property = fc.property(fates, fates, sizes, async (there, back, sizes) => {
     const { clock, one, other, scopes } = connect(there, back);
     const pieces = sizes.map((size) => randomBytes(size));
-    const [all, echoed] = [Buffer.concat(pieces), collect(one)];
+    const all = Buffer.concat(pieces);
+    const echoed = collect(one);
     other.pipe(other);
     for (const piece of pieces) one.write(piece);
     await runUntil(clock, () => echoed().length >= all.length);
@@ -65,7 +66,8 @@ t.test("a reader that pauses stops the writer, for longer than the timeout, and 
 });
 
 t.test("a stream whose peer is silent sends one window, and then fails", async (t) => {
-  const [clock, sent] = [new ManualClock(), new Set<number>()];
+  const clock = new ManualClock();
+  const sent = new Set<number>();
   const stream = new ReliableStream({ scope: testScope(clock), send: ({ number }) => sent.add(number) });
   stream.on("error", () => undefined).write(randomBytes(100 * SEGMENT_BYTES_MAX));
   await runUntil(clock, () => stream.destroyed);

@@ -5,8 +5,12 @@ import { idOfKey, parseSignedJson, signJson } from "../../../agent/protocol/keys
 import { followSuccessions, isKept, signSuccession } from "../../../agent/protocol/keys/succession.ts";
 
 const newKey = () => generateKeyPairSync("ed25519").privateKey;
-const [first, second, third, thiefs] = [newKey(), newKey(), newKey(), newKey()];
-const [old, current] = [Buffer.from("old"), Buffer.from("current")];
+const first = newKey();
+const second = newKey();
+const third = newKey();
+const thiefs = newKey();
+const old = Buffer.from("old");
+const current = Buffer.from("current");
 const chain = [signSuccession(first, second, [old, current]), signSuccession(second, third, [current])];
 const follow = (root: KeyObject, offered: readonly string[]) =>
   followSuccessions([root], offered).keys.map(idOfKey).join();
@@ -40,7 +44,8 @@ t.test("a circle ends", async (t) => {
 });
 
 t.test("a site that has missed the successions accepts an order that the new key has signed", async (t) => {
-  const [present, identity] = [{ identity: newKey(), grantKey: first }, newKey()];
+  const present = { identity: newKey(), grantKey: first };
+  const identity = newKey();
   const order = signOrder(
     { keyId: idOfKey(identity), replaced: [{ keyId: idOfKey(present.identity) }] },
     third,

@@ -125,13 +125,11 @@ t.test("a hook that asks for a retry is retried, up to a limit", async (t) => {
 
 t.test("an installation always terminates, and never commits after a failure", async () => {
   const outcome = fc.constantFrom<Outcome | "boot" | "restart">(
-    ...[
-      DONE,
-      REBOOT,
-      FAILED,
-      { kind: "later", reason: "" } as const,
-      { kind: "rejected", reason: "" } as const,
-    ],
+    DONE,
+    REBOOT,
+    FAILED,
+    { kind: "later", reason: "" } as const,
+    { kind: "rejected", reason: "" } as const,
     ...(["boot", "restart"] as const),
   );
   const worst = ATTEMPTS_MAX * 20;

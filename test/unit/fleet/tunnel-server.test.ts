@@ -27,7 +27,10 @@ import { testScope } from "../../harness/test-scope.ts";
 import { runUntil, settle } from "./lossy-link.ts";
 
 const newKey = (): KeyObject => generateKeyPairSync("ed25519").privateKey;
-const [identity, grantKey, fleetKey, ana] = [newKey(), newKey(), newKey(), newKey()];
+const identity = newKey();
+const grantKey = newKey();
+const fleetKey = newKey();
+const ana = newKey();
 const BYTES_PER_S = 100_000;
 const YEAR_MS = 365 * 86_400_000;
 const GRANT: Grant = {
@@ -183,7 +186,8 @@ t.test(
 t.test("a revocation ends open tunnels, and no later list or restart undoes it", async (t) => {
   const directory = new MemoryDirectory();
   const box = openBox(t, directory);
-  const [{ socket }, other] = [await box.open(), await box.open({ id: "b".repeat(16) })];
+  const { socket } = await box.open();
+  const other = await box.open({ id: "b".repeat(16) });
   // The thief of an earlier fleet key has used up that key's room.
   const flood = Array.from({ length: 2 * GRANTS_MAX }, () => randomBytes(8).toString("hex"));
   box.revocations.add(idOfKey(newKey()), { grants: flood, signedMs: 9 * YEAR_MS });
@@ -239,7 +243,8 @@ t.test("a revocation ends a kubeconfig for good, also after a restart", async (t
 t.test("tunnels share one rate limit, end when idle, and are limited in number", async (t) => {
   const box = openBox(t);
   const sockets = [(await box.open()).socket, (await box.open()).socket];
-  const [startMs, data] = [box.clock.nowMs(), randomBytes(2 * BYTES_PER_S)];
+  const startMs = box.clock.nowMs();
+  const data = randomBytes(2 * BYTES_PER_S);
   let echoed = 0;
   for (const socket of sockets)
     socket
@@ -337,7 +342,8 @@ t.test(
     const property = fc.property(fc.array(fate, { maxLength: 40, size: "max" }), async (fates) => {
       const left = [...fates];
       box.tamper = (frame) => left.shift()?.(frame) ?? [frame];
-      const [data, chunks] = [randomBytes(40_000), [] as Buffer[]];
+      const data = randomBytes(40_000);
+      const chunks = [] as Buffer[];
       const { socket } = await box.open().catch(() => ({ socket: null }));
       socket?.on("data", (chunk) => chunks.push(chunk)).write(data);
       await runUntil(

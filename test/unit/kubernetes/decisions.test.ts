@@ -61,7 +61,10 @@ t.test("withBox() gives each box a permanent, unique name and subnet", async (t)
   t.strictSame(
     withBox(withRetired(roster, B), { nodeId: B, name: "renamed", address: null, ports: [] }).boxes[B],
     {
-      ...{ name: "raspberrypi-bbbbbb", subnet: 2, address: "10.42.2.1", ports: [] },
+      name: "raspberrypi-bbbbbb",
+      subnet: 2,
+      address: "10.42.2.1",
+      ports: [],
     },
   );
   const replaced = withBox(withoutBox(roster, A), {
@@ -230,7 +233,8 @@ t.test("AddressChoice prefers the network of the other boxes, and waits out a pu
   const at = (address: string) => [
     { address, family: "IPv4", cidr: `${address}/24` } as NetworkInterfaceInfo,
   ];
-  const [MODEM, CABLE] = ["100.64.0.2", "192.168.1.1"];
+  const MODEM = "100.64.0.2";
+  const CABLE = "192.168.1.1";
   const links = servedNetworks("0.0.0.0", { trivet0: at("10.42.1.1"), modem: at(MODEM), eth0: at(CABLE) });
   const choice = new AddressChoice();
   const alone = { links, present: CABLE, hosts: [], situation: "alone", nowMs: 0 } as const;
@@ -251,22 +255,19 @@ t.test("the root program accepts no flag, path or setting disguised as a fact", 
   const { root = "", frontProxy = "" } = withAuthority(EMPTY_ROSTER, secret, []).authority ?? {};
   const place = { name: "shop-1", address: "192.168.1.1", subnet: 1 };
   const spec: BoxSpec = {
-    ...{
-      ...place,
-      clusterId: newSuccessorId(A, testRandom),
-      secret,
-      certificates: { root, frontProxy, crossSigned: [root] },
-    },
-    ...{ datastore: ["unix:///run/trivet/etcd.sock", "https://[::1]:2379"], nameservers: ["::1"] },
-    ...{
-      metrics: null,
-      hasApiServed: true,
-      runsControllers: true,
-      restores: 0,
-      siteAddress: "192.168.1.50",
-      others: [{ ...place, isEncrypted: true, isStalled: false, isAbsent: false, hasSiteAddress: true }],
-      isEncryptionRequired: true,
-    },
+    ...place,
+    clusterId: newSuccessorId(A, testRandom),
+    secret,
+    certificates: { root, frontProxy, crossSigned: [root] },
+    datastore: ["unix:///run/trivet/etcd.sock", "https://[::1]:2379"],
+    nameservers: ["::1"],
+    metrics: null,
+    hasApiServed: true,
+    runsControllers: true,
+    restores: 0,
+    siteAddress: "192.168.1.50",
+    others: [{ ...place, isEncrypted: true, isStalled: false, isAbsent: false, hasSiteAddress: true }],
+    isEncryptionRequired: true,
     ranges: { pods: "172.20.0.0/16", services: "10.96.0.0/12" },
     reservedPorts: [22],
     secretKeys: [secret],

@@ -28,11 +28,9 @@ const podOf = (app: string, address: string, namespace = "shop") => ({
   labels: { app },
   ports: [{ name: app, protocol: "TCP", containerPort: 5432 }],
 });
-const [DB, TILL, OTHER_TILL] = [
-  podOf("db", "10.42.1.2"),
-  podOf("till", "10.42.1.3"),
-  podOf("till", "10.42.2.4", "office"),
-];
+const DB = podOf("db", "10.42.1.2");
+const TILL = podOf("till", "10.42.1.3");
+const OTHER_TILL = podOf("till", "10.42.2.4", "office");
 const CLUSTER: Cluster = {
   policies: [],
   pods: [DB, TILL, OTHER_TILL],

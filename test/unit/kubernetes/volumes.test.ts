@@ -32,7 +32,9 @@ t.test("parseClaimPolicy() falls back to the default of an invalid annotation, a
     }),
     {
       ...defaults,
-      ...{ intervalMs: 900_000, restoreAfterMs: 120_000, pauseMsMax: 60_000 },
+      intervalMs: 900_000,
+      restoreAfterMs: 120_000,
+      pauseMsMax: 60_000,
     },
   );
   t.strictSame(parseClaimPolicy({ "trivet/backup-interval": "off" }), { ...defaults, isBackedUp: false });
@@ -60,14 +62,17 @@ t.test("groupVolumes() keeps together what one pod needs", async (t) => {
 
 t.test("findLastBackup() follows the copy, and never picks a suspect backup", async (t) => {
   const backupOf = (id: string, name: string, isSuspect = false): Backup => ({
-    ...{ id, isSuspect, repository: "r", arrivedMs: 0, takenMs: 0, cluster: "" },
+    id,
+    isSuspect,
+    repository: "r",
+    arrivedMs: 0,
+    takenMs: 0,
+    cluster: "",
     parts: [{ name, bytes: 1, claim: "shop/data" }],
   });
-  const [forged, discarded, restored] = [
-    backupOf("3", "old", true),
-    backupOf("2", "old"),
-    backupOf("1", "old"),
-  ];
+  const forged = backupOf("3", "old", true);
+  const discarded = backupOf("2", "old");
+  const restored = backupOf("1", "old");
   const backups = [forged, discarded, restored];
   const from = (backup: Backup) => ({
     source: sourceIn(backup, () => true) ?? ({ kind: "empty" } as const),

@@ -152,7 +152,8 @@ for (const [name, play] of Object.entries(FAULTS)) {
 
 t.test("checkKeySpace() accepts concurrent requests with expiring leases and lost answers", async (t) => {
   for (let seed = 1; seed <= 5; seed++) {
-    const [server, random] = [new Server(), new SimRandom(seed)];
+    const server = new Server();
+    const random = new SimRandom(seed);
     const requests = new KvRequests(random, 1);
     for (let step = 0; step < 400; step++) {
       if (random.isTrue(0.05)) server.run(EXPIRE);

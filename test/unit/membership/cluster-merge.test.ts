@@ -41,7 +41,9 @@ function isOutnumberedBy(
     learners: [...learners.map(memberOf), ...again],
   };
   return isOutnumbered(peersOf(Object.fromEntries(peers)), {
-    ...{ id: CLUSTER, memberId: memberOf(1), members: [...configuration.voters, ...configuration.learners] },
+    id: CLUSTER,
+    memberId: memberOf(1),
+    members: [...configuration.voters, ...configuration.learners],
     couldElect: (members) => hasQuorum(configuration, members),
   });
 }

@@ -361,8 +361,16 @@ t.test("openIdentity() finds the right key whichever byte of its file or backup 
 
 t.test("if node.json is in an unreadable block, its backup is used", async (t) => {
   const record: NodeRecord = {
-    ...{ nodeId: "n", incarnation: "00000001", clusterId: "c", follows: null, promisedTo: null },
-    ...{ epoch: 1, clusterName: null, hasOtherMembers: true, isRecovering: false, rejoin: null },
+    nodeId: "n",
+    incarnation: "00000001",
+    clusterId: "c",
+    follows: null,
+    promisedTo: null,
+    epoch: 1,
+    clusterName: null,
+    hasOtherMembers: true,
+    isRecovering: false,
+    rejoin: null,
   };
   const lost = async (...names: readonly string[]): Promise<NodeRecord | null> => {
     const directory = new MemoryDirectory();

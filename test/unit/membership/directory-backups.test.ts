@@ -57,7 +57,9 @@ async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
         if (node.content === null) throw new Error("the disk is tired");
       },
     },
-    ...{ directory, prefix: "shop-n1", settings: { backupKeep: keep, backupIntervalS: HOUR_S } },
+    directory,
+    prefix: "shop-n1",
+    settings: { backupKeep: keep, backupIntervalS: HOUR_S },
     logger: { log: (_level, message) => node.log.push(message) },
   });
   return { node, backups, scope };

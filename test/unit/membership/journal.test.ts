@@ -27,7 +27,8 @@ t.test("a member keeps its name long after its last event", async (t) => {
   const [member] = members;
   if (member === undefined) throw new Error("a member");
   const of = (id: string) => ({ ...member, nodeId: id, memberId: id, name: `name-${id}`, reachable: true });
-  const [quiet, busy] = [of("quiet"), of("busy")];
+  const quiet = of("quiet");
+  const busy = of("busy");
   journal.onStatus({ raft, members: [quiet, busy] });
   journal.onStatus({ raft, members: [{ ...quiet, reachable: false }, busy] });
   for (let nth = 0; nth < 100; nth++)

@@ -32,16 +32,16 @@ for (const { expect, state, listenersMin } of [
     const clock = new ManualClock();
     const onFailed = (error: unknown): void => void t.fail("failed", { error });
     const bus = await openTestBus({
-      ...{
-        cluster: "one",
-        nodeId: data.identity.nodeId,
-        identity: data.identity.privateKey,
-        epoch: 1,
-        keepEpoch: async () => undefined,
-        listen: null,
-        seeds: [],
-      },
-      ...{ clock: systemClock, random, logger },
+      cluster: "one",
+      nodeId: data.identity.nodeId,
+      identity: data.identity.privateKey,
+      epoch: 1,
+      keepEpoch: async () => undefined,
+      listen: null,
+      seeds: [],
+      clock: systemClock,
+      random,
+      logger,
     });
     t.teardown(async () => {
       await bus.close();
@@ -59,11 +59,21 @@ for (const { expect, state, listenersMin } of [
       node: { version: "1", name: "a", broker: null },
       services: new Services(),
       token: null,
-      ...{ clusterName: "one", expect, hasSeeds: false, logRetainBytes: 1 << 20 },
+      clusterName: "one",
+      expect,
+      hasSeeds: false,
+      logRetainBytes: 1 << 20,
       timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },
       diskWatch: new DiskWatch({ space, watermarkBytes: 0, scope, clock, logger }),
       scoreCard: { report: sampleScore(), note: NO_NOTE },
-      ...{ data, storage, bus, keys: PROVISIONAL_KEYS, clock, random, logger, onFailed },
+      data,
+      storage,
+      bus,
+      keys: PROVISIONAL_KEYS,
+      clock,
+      random,
+      logger,
+      onFailed,
       brokers: () => [],
       names: () => new Map(),
       onLeft: () => t.fail("it was not asked to leave"),
@@ -92,7 +102,9 @@ function countListeners(bus: Bus): ReadonlySet<unknown> {
       stop();
     };
   };
-  const [onPeer, onDatagram, handle] = [bus.onPeer.bind(bus), bus.onDatagram.bind(bus), bus.handle.bind(bus)];
+  const onPeer = bus.onPeer.bind(bus);
+  const onDatagram = bus.onDatagram.bind(bus);
+  const handle = bus.handle.bind(bus);
   bus.onPeer = (...args) => counted(onPeer(...args));
   bus.onDatagram = (...args) => counted(onDatagram(...args));
   bus.handle = (...args) => counted(handle(...args));

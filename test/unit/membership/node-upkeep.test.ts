@@ -103,7 +103,8 @@ t.test("nextRecordChange()", async (t) => {
 });
 
 t.test("removeNode() finds a node by its name, its ID or a prefix of its ID", async (t) => {
-  const [one, two] = ["1234aa".padEnd(32, "0"), "1234bb".padEnd(32, "0")];
+  const one = "1234aa".padEnd(32, "0");
+  const two = "1234bb".padEnd(32, "0");
   const removed: string[] = [];
   let conflicts = 1;
   const cluster = {
@@ -138,7 +139,8 @@ t.test("removeNode() finds a node by its name, its ID or a prefix of its ID", as
 });
 
 t.test("removeNode() tells a dead node from a replacement with the same name", async (t) => {
-  const [live, dead] = ["a".repeat(32), "b".repeat(32)];
+  const live = "a".repeat(32);
+  const dead = "b".repeat(32);
   const list = async () => [live, dead].map((id) => node(id, { name: "till" }));
   const nodes = { list, get: async () => null, expel: async () => undefined };
   const cluster = { nodes, peers: new Map([[live, { up: true }]]), ownNodeId: "c", silence: null };

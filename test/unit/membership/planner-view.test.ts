@@ -8,7 +8,8 @@ import { PresenceHistory } from "../../../agent/core/placement/plan/roster.ts";
 import { NO_NOTE } from "../../../agent/core/placement/score-note.ts";
 import { memberIdOf } from "../../../agent/core/replica/member-id.ts";
 
-const [A, B] = ["a".repeat(32), "b".repeat(32)] as const;
+const A = "a".repeat(32);
+const B = "b".repeat(32);
 
 t.test("plannedNodes(): a node that is down is never considered up, even by a new leader", async (t) => {
   const memberId = memberIdOf(A, "00000001");
@@ -18,8 +19,12 @@ t.test("plannedNodes(): a node that is down is never considered up, even by a ne
   const nodes = [A, B].map((nodeId) => ({ nodeId, name: "", seenDay: 1, isLeaving: false, revision: 1 }));
   const input: PlannerViewInput = {
     format: 0,
-    ...{ nodes, clusterId: "one", replica: replica as PlannerViewInput["replica"], reports: new Map() },
-    ...{ isRetired: () => false, isAvoided: () => false },
+    nodes,
+    clusterId: "one",
+    replica: replica as PlannerViewInput["replica"],
+    reports: new Map(),
+    isRetired: () => false,
+    isAvoided: () => false,
     self: { name: "a", note: NO_NOTE, upMs: 1_000 },
     history: new PresenceHistory(),
     peers: new Map([[B, gone]]),
@@ -44,7 +49,8 @@ t.test("plannedNodes(): a node that is down is never considered up, even by a ne
   });
 
   t.test("a late presence does not get a node's current member removed", async (t) => {
-    const [old, current] = [memberIdOf(B, "00000002"), memberIdOf(B, "00000003")];
+    const old = memberIdOf(B, "00000002");
+    const current = memberIdOf(B, "00000003");
     const planned = (state: { announced?: string; voter: string; learner?: string; active: string[] }) => {
       const { announced, voter, learner, active } = state;
       const learners = learner === undefined ? [] : [learner];

@@ -25,22 +25,24 @@ import { identityOf, nodeIdOf as idOf, openTestBus } from "../../harness/bus/bus
 import { testRandom } from "../../harness/test-random.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
 
-const [A, B, C] = [idOf("a"), idOf("b"), idOf("c")] as const;
+const A = idOf("a");
+const B = idOf("b");
+const C = idOf("c");
 const [a, b, c] = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001")) as [string, string, string];
 const c2 = memberIdOf(C, "00000002");
 const c3 = memberIdOf(C, "00000003");
 
 async function openBus(t: Test, nodeId: string, seeds: readonly Bus[] = []): Promise<Bus> {
   const bus = await openTestBus({
-    ...{
-      cluster: "rejoin",
-      ...identityOf(nodeId.slice(0, 1)),
-      epoch: 1,
-      keepEpoch: async () => undefined,
-      listen: { host: "127.0.0.1", port: 0 },
-    },
+    cluster: "rejoin",
+    ...identityOf(nodeId.slice(0, 1)),
+    epoch: 1,
+    keepEpoch: async () => undefined,
+    listen: { host: "127.0.0.1", port: 0 },
     seeds: seeds.map((seed) => seed.brokerUrl ?? ""),
-    ...{ clock: systemClock, random: testRandom, logger: { log: () => undefined } },
+    clock: systemClock,
+    random: testRandom,
+    logger: { log: () => undefined },
   });
   t.teardown(() => bus.close());
   return bus;
@@ -170,7 +172,14 @@ t.test("announcedLeaders() only considers nodes that are up and in the cluster",
   const peer = (nodeId: string, term: number, leader: string | null, clusterId: string, up = true) => {
     const raft = { term, leader };
     const presence = {
-      ...{ name: "", version: "1", memberId: null, clusterId, api: null, broker: null, role: "voter", raft },
+      name: "",
+      version: "1",
+      memberId: null,
+      clusterId,
+      api: null,
+      broker: null,
+      role: "voter",
+      raft,
     };
     return [nodeId, { nodeId, epoch: 1, presence, up, suspect: false }] as const;
   };

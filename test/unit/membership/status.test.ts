@@ -100,7 +100,9 @@ t.test("buildStatus() counts both sets while the voters are being changed", asyn
     "the leader announces the new set of voters",
   );
   t.match(joint.cluster, {
-    ...{ voters: 3, votersReachable: 1, failuresTolerated: -1 },
+    voters: 3,
+    votersReachable: 1,
+    failuresTolerated: -1,
     health: "no quorum: 1 of 3 voters; a membership change is in progress",
   });
   t.match(joint.problems, [
@@ -210,7 +212,11 @@ t.test("findNodeProblems() reports a wrong clock, which does not stop a node fro
   const reported = (offMs: number, steppedBackMs = 0, apartMs = 0) =>
     findNodeProblems({
       name: "name-a",
-      ...{ duplicate: null, damage: null, isRejoining: false, disk, replica: null },
+      duplicate: null,
+      damage: null,
+      isRejoining: false,
+      disk,
+      replica: null,
       time: { offMs, apartMs, steppedBackMs },
     });
   t.strictSame(reported(0), []);

@@ -38,10 +38,8 @@ async function measure(tree: Tree, readings = READINGS, dataPath = "/var/lib/tri
   const { files, end } = await plant(tree);
   try {
     const { fileSystem, lifeLeftPercent } = await readMedium(files, dataPath);
-    const [memoryBytes, isOnBattery] = [
-      await readMemory(files, readings.availableBytes),
-      await readIsOnBattery(files),
-    ];
+    const memoryBytes = await readMemory(files, readings.availableBytes);
+    const isOnBattery = await readIsOnBattery(files);
     const { isThrottled, throttledMs } = await readThrottling(files, readings.celsius);
     const cores = (await readCpuTimes(files))?.cores ?? null;
     const machine = await readBoardName(files);
@@ -63,8 +61,13 @@ async function measure(tree: Tree, readings = READINGS, dataPath = "/var/lib/tri
 t.test("a Raspberry Pi 4 with an SD card is healthy, and its card reports no wear", async (t) => {
   t.strictSame(await measure(PI_4), {
     machine: "Raspberry Pi 4 Model B Rev 1.4",
-    ...{ cores: 4, fileSystem: "sound", lifeLeftPercent: null, memoryBytes: READINGS.availableBytes },
-    ...{ isOnBattery: null, isThrottled: false, throttledMs: null },
+    cores: 4,
+    fileSystem: "sound",
+    lifeLeftPercent: null,
+    memoryBytes: READINGS.availableBytes,
+    isOnBattery: null,
+    isThrottled: false,
+    throttledMs: null,
   });
 });
 
@@ -100,16 +103,26 @@ t.test("an x86 on battery is detected, and a wireless mouse's battery is ignored
 t.test("a container's memory follows from its limit, and its hardware is unknown", async (t) => {
   t.strictSame(await measure(CONTAINER), {
     machine: null,
-    ...{ cores: 8, fileSystem: "sound", lifeLeftPercent: null, memoryBytes: 48 * MIB },
-    ...{ isOnBattery: null, isThrottled: null, throttledMs: null },
+    cores: 8,
+    fileSystem: "sound",
+    lifeLeftPercent: null,
+    memoryBytes: 48 * MIB,
+    isOnBattery: null,
+    isThrottled: null,
+    throttledMs: null,
   });
 });
 
 t.test("missing or malformed files give unknown values", async (t) => {
   const nothing = {
     machine: null,
-    ...{ cores: null, fileSystem: null, lifeLeftPercent: null, memoryBytes: null },
-    ...{ isOnBattery: null, isThrottled: null, throttledMs: null },
+    cores: null,
+    fileSystem: null,
+    lifeLeftPercent: null,
+    memoryBytes: null,
+    isOnBattery: null,
+    isThrottled: null,
+    throttledMs: null,
   };
   const unknown = { celsius: null, availableBytes: null };
   t.strictSame(await measure({}, unknown), nothing);

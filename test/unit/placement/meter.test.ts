@@ -47,14 +47,22 @@ function measured(t: Test, echo?: Neighbours["echo"]) {
   };
   const scope = testScope(clock, (error) => t.fail("failed", { error }));
   const meter = new Meter({
-    ...{ files, dataPath: "/data", directory: async () => disk, freeBytes: () => 20 * GIB, neighbours },
-    ...{ clock, random: new SimRandom(1), syncTimes: new SyncTimes(clock), logger: { log: () => undefined } },
+    files,
+    dataPath: "/data",
+    directory: async () => disk,
+    freeBytes: () => 20 * GIB,
+    neighbours,
+    clock,
+    random: new SimRandom(1),
+    syncTimes: new SyncTimes(clock),
+    logger: { log: () => undefined },
     scope,
     hardware,
     hasCrashed: () => false,
   });
   const card = new ScoreCard({
-    ...{ measures: () => meter.measures, clock },
+    measures: () => meter.measures,
+    clock,
     policy: { voter: "auto", diskWatermarkBytes: 64 * 1024 ** 2, labels: { domain: "rack-2" } },
   });
   const lose = (...nodes: readonly string[]): void => {
@@ -87,8 +95,16 @@ t.test("Meter has all its measurements within a minute, and leaves no timer behi
   t.equal(card.note.machine, "Raspberry Pi 4 Model B Rev 1.4");
   const { cpuSpeed, ...rest } = meter.measures;
   t.match(rest, {
-    ...{ syncMs: /^2(\.0*\d)?$/, freeBytes: 20 * GIB, fileSystem: "sound", lifeLeftPercent: null, cores: 4 },
-    ...{ uncleanRestarts: 0, lostLinks: 0, unthrottled: 1, roundTripMs: /^4(\.0*\d)?$/, isOnBattery: null },
+    syncMs: /^2(\.0*\d)?$/,
+    freeBytes: 20 * GIB,
+    fileSystem: "sound",
+    lifeLeftPercent: null,
+    cores: 4,
+    uncleanRestarts: 0,
+    lostLinks: 0,
+    unthrottled: 1,
+    roundTripMs: /^4(\.0*\d)?$/,
+    isOnBattery: null,
   });
   t.ok(cpuSpeed !== null);
   t.ok((card.note.score ?? 0) > 50);
@@ -104,7 +120,9 @@ t.test("an idle hour takes few reads and writes, and does not change the note", 
   const { clock, disk, files, meter, card, stop } = measured(t);
   meter.start();
   await pass(clock, 10 * 60_000);
-  const [bytes, reads, syncs] = [disk.bytesWritten, files.reads, disk.count("sync")];
+  const bytes = disk.bytesWritten;
+  const reads = files.reads;
+  const syncs = disk.count("sync");
   const notes = new Set<string>();
   for (let nth = 0; nth < 60; nth += 1) {
     await pass(clock, 60_000);

@@ -23,10 +23,21 @@ const GIB = 1024 ** 3;
 /** A Raspberry Pi 5 with an NVMe disk that has run for a month. */
 const PI_5: Measures = {
   machine: "Raspberry Pi 5 Model B Rev 1.0",
-  ...{ syncMs: 1, freeBytes: 200 * GIB, fileSystem: "sound", lifeLeftPercent: null },
-  ...{ runningMs: 30 * DAY_MS, uncleanRestarts: 0, lostLinks: 0 },
-  ...{ cpuSpeed: 70, cores: 4, cpuLeft: 0.97, unthrottled: 1, celsius: 52.4 },
-  ...{ roundTripMs: 1.5, memoryBytes: 6 * GIB, isOnBattery: null },
+  syncMs: 1,
+  freeBytes: 200 * GIB,
+  fileSystem: "sound",
+  lifeLeftPercent: null,
+  runningMs: 30 * DAY_MS,
+  uncleanRestarts: 0,
+  lostLinks: 0,
+  cpuSpeed: 70,
+  cores: 4,
+  cpuLeft: 0.97,
+  unthrottled: 1,
+  celsius: 52.4,
+  roundTripMs: 1.5,
+  memoryBytes: 6 * GIB,
+  isOnBattery: null,
 };
 
 t.test("computeScore() ranks boxes as a person would", async (t) => {
@@ -63,7 +74,11 @@ t.test(
     const [disk, uptime] = dimensions;
     t.match(disk, { name: "disk", weight: 0.35 });
     t.match(disk?.figures[0], {
-      ...{ name: "write latency (4 KiB, p95)", value: 40, shown: "40 ms", worst: "500 ms", best: "0.5 ms" },
+      name: "write latency (4 KiB, p95)",
+      value: 40,
+      shown: "40 ms",
+      worst: "500 ms",
+      best: "0.5 ms",
       advice: /faster disk/,
     });
     t.match(uptime?.figures[0], { shown: "10 days (up 30 days, 2 failures, disconnected once)" });
@@ -158,10 +173,8 @@ t.test("computeScore() changes little when all measures are off by 5 %", async (
       key,
       typeof value === "number" ? value * (factors[nth] ?? 1) : value,
     ]);
-    const [a, b] = [
-      computeScore(measures).score ?? 0,
-      computeScore(Object.fromEntries(noisy) as Measures).score ?? 0,
-    ];
+    const a = computeScore(measures).score ?? 0;
+    const b = computeScore(Object.fromEntries(noisy) as Measures).score ?? 0;
     return Math.abs(a - b) <= 3;
   };
   await t.resolves(fc.assert(fc.property(anyMeasures, noise, isSteady), { numRuns: 3_000 }));
@@ -192,12 +205,17 @@ t.test("voteObstacles() says why a box must not vote, and what to do", async (t)
 
 t.test("parseScoreNote() tolerates any note from another version", async (t) => {
   const note = {
-    ...{ machine: "Raspberry Pi 5", score: 71, ineligible: ["on-battery"] },
-    ...{ labels: { domain: "rack-2" }, freeBytes: 5_000_000 },
+    machine: "Raspberry Pi 5",
+    score: 71,
+    ineligible: ["on-battery"],
+    labels: { domain: "rack-2" },
+    freeBytes: 5_000_000,
   };
   t.strictSame(parseScoreNote(JSON.parse(JSON.stringify(note))), note);
   t.strictSame(parseScoreNote({ score: 101, ineligible: ["too-old", 7], labels: { a: 1, b: "c" } }), {
-    ...{ ...NO_NOTE, ineligible: ["too-old"], labels: { b: "c" } },
+    ...NO_NOTE,
+    ineligible: ["too-old"],
+    labels: { b: "c" },
   });
   t.strictSame(
     [describeObstacle("on-battery"), describeObstacle("toString")],

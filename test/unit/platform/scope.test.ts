@@ -36,7 +36,8 @@ t.test("close() aborts, then runs cleanups and closes children, the newest first
 
 t.test("close() keeps an older child running until a newer one has closed", async (t) => {
   const { scope, clock, events, note } = setUp();
-  const [bus, api] = [scope.child(), scope.child()];
+  const bus = scope.child();
+  const api = scope.child();
   const drained = gate();
   bus.every(100, note("tick"));
   api.defer(() => drained.opened);
@@ -52,7 +53,8 @@ t.test("close() keeps an older child running until a newer one has closed", asyn
 t.test("close() waits for a child that is closing already, and skips no cleanup", async (t) => {
   const { scope, events, note } = setUp();
   scope.defer(note("parent"));
-  const [done, slow] = [scope.child(), scope.child()];
+  const done = scope.child();
+  const slow = scope.child();
   const ended = gate();
   slow.defer(() => ended.opened.then(note("slow")));
   void done.close();

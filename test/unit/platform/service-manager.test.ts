@@ -14,8 +14,12 @@ t.test("findServiceManager() writes to the file that systemd has opened for the 
   // The first descriptor that systemd passes is number 3.
   const names = [...Array<string>(file.fd - 3).fill("other"), "notify"];
   const env = {
-    ...{ NOTIFY_SOCKET: "/run/systemd/notify", WATCHDOG_USEC: "60000000", WATCHDOG_PID: String(pid) },
-    ...{ LISTEN_PID: String(pid), LISTEN_FDS: String(names.length), LISTEN_FDNAMES: names.join(":") },
+    NOTIFY_SOCKET: "/run/systemd/notify",
+    WATCHDOG_USEC: "60000000",
+    WATCHDOG_PID: String(pid),
+    LISTEN_PID: String(pid),
+    LISTEN_FDS: String(names.length),
+    LISTEN_FDNAMES: names.join(":"),
   };
   const manager = findServiceManager(env, pid, logger);
   t.equal(manager?.watchdogMs, 60_000);

@@ -90,11 +90,15 @@ export class Member {
     const { entries, hardState } = this.disk;
     this.#startedMs = nowMs;
     this.#raft = new Raft({
-      ...{ id: this.id, timing: this.#options.timing, random: this.#options.random },
+      id: this.id,
+      timing: this.#options.timing,
+      random: this.#options.random,
       hasStateMachine: () => true,
       termLeapMax: this.#options.termLeapMax ?? 0,
       limits: this.#options.limits ?? DEFAULT_RAFT_LIMITS,
-      ...{ base: baseOf(this.disk), entries: [...entries], configuration },
+      base: baseOf(this.disk),
+      entries: [...entries],
+      configuration,
       hardState: { ...hardState, commit: Math.max(hardState.commit, index) },
     });
   }

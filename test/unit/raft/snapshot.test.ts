@@ -244,8 +244,14 @@ t.test("an append from before the snapshot is only answered with the follower's 
   conversation.restore("c", snapshot);
   conversation.takeTranscript();
   conversation.inject({
-    ...{ kind: "append-request", from: "a", to: "c", term: 2 },
-    ...{ previousIndex: 2, previousTerm: 2, entries: [{ kind: "noop", index: 3, term: 2 }], commit: 3 },
+    kind: "append-request",
+    from: "a",
+    to: "c",
+    term: 2,
+    previousIndex: 2,
+    previousTerm: 2,
+    entries: [{ kind: "noop", index: 3, term: 2 }],
+    commit: 3,
   });
   says(`
     a late c  append-request 2, behind 2/2: 3/2, commit 3

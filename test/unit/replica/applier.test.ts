@@ -14,13 +14,11 @@ t.test(
     let onBatch = (): void => undefined;
     const applier = new Applier({
       scope: testScope(clock),
-      ...{
-        clock,
-        store: node.store,
-        onApplied: () => undefined,
-        onBatch: () => onBatch(),
-        onFailed: t.threw,
-      },
+      clock,
+      store: node.store,
+      onApplied: () => undefined,
+      onBatch: () => onBatch(),
+      onFailed: t.threw,
       entries: (from, to) =>
         Array.from({ length: to - from + 1 }, (_, nth) => ({ kind: "noop", index: from + nth, term: 1 })),
     });

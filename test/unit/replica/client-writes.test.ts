@@ -61,18 +61,14 @@ t.test("existUpTo() ignores the automatic writes of the built-in Kubernetes", as
     t.ok(counts(OWN, `/registry/${key}`), "an external Kubernetes counts");
   }
   for (const key of [
-    ...[
-      "deployments/default/admin",
-      "secrets/kube-system/default",
-      "configmaps/kube-system/mine",
-      "namespaces/shop",
-    ],
-    ...[
-      "clusterroles/administrator",
-      "roles/default/system:x",
-      "services/specs/default/till",
-      "example.com/events/a",
-    ],
+    "deployments/default/admin",
+    "secrets/kube-system/default",
+    "configmaps/kube-system/mine",
+    "namespaces/shop",
+    "clusterroles/administrator",
+    "roles/default/system:x",
+    "services/specs/default/till",
+    "example.com/events/a",
   ])
     t.ok(counts(put("kubernetes"), `/registry/${key}`), key);
 });

@@ -8,7 +8,9 @@ import { scopeFor, testContext } from "../../harness/test-scope.ts";
 import { LEADER_STATUS } from "./sample-status.ts";
 
 const memberOf = (letter: string, incarnation = "00000001") => memberIdOf(letter.repeat(32), incarnation);
-const [A, B, C] = [memberOf("a"), memberOf("b"), memberOf("c")];
+const A = memberOf("a");
+const B = memberOf("b");
+const C = memberOf("c");
 
 /** A leader with a damaged replica, and two other members whose state it does not know yet. */
 class Damaged {

@@ -64,7 +64,9 @@ class Scene {
     new DiskPressure({
       scope,
       store: { size: this.size, vacuum: async () => true },
-      ...{ replica, disk: this.watch, reports: () => this.reports },
+      replica,
+      disk: this.watch,
+      reports: () => this.reports,
       isEssential: (proposal) => proposal.kind === "objects",
       onFailed: (error) => this.failures.push(error),
     });

@@ -91,7 +91,9 @@ t.test("DiskWatch with a watermark of 0 never checks", async (t) => {
   const space = { freeBytes: async () => t.fail("looked") as never };
   const scope = testScope(clock);
   const watch = new DiskWatch({
-    ...{ space, watermarkBytes: 0, clock },
+    space,
+    watermarkBytes: 0,
+    clock,
     logger: { log: () => undefined },
     scope,
   });
@@ -142,7 +144,9 @@ t.test("DiskWatch does not swallow errors from its listeners", async (t) => {
   const scope = testScope(clock, (error) => failures.push(error));
   const watch = new DiskWatch({
     space: { freeBytes: async () => free },
-    ...{ watermarkBytes: WATERMARK, clock, logger: { log: () => undefined } },
+    watermarkBytes: WATERMARK,
+    clock,
+    logger: { log: () => undefined },
     scope,
   });
   await watch.start();

@@ -19,7 +19,8 @@ function startedMember() {
     appliedIndex: () => member.applied,
     hurry: () => undefined,
     replay: { committed: 7, last: { index: 9, term: 2 } },
-    ...{ scope: testScope(clock), waiters },
+    scope: testScope(clock),
+    waiters,
   });
   const change = (now: Partial<typeof member>): void => {
     Object.assign(member, now);

@@ -106,7 +106,12 @@ class ReportingMember {
     const peers = members
       .filter((member) => member !== this.memberId)
       .map((member) => ({
-        ...{ member, match: 0, next: 1, state: "replicate" as const, isResting: false, rttMs: null },
+        member,
+        match: 0,
+        next: 1,
+        state: "replicate" as const,
+        isResting: false,
+        rttMs: null,
         isActive: this.active.includes(member),
       }));
     const role = this.leader === this.memberId ? "leader" : "follower";
@@ -126,7 +131,10 @@ class ReportingMember {
 }
 
 const REPORT = {
-  ...{ term: 2, epoch: 1, sentMs: 1, replicaSinceMs: 0 },
+  term: 2,
+  epoch: 1,
+  sentMs: 1,
+  replicaSinceMs: 0,
   ...({ disk: "ok", isStuck: false, isBehind: false, isIntact: true, digests: [] } as const),
 };
 

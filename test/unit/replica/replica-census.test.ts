@@ -65,7 +65,8 @@ class Group {
     const counted = census({
       configuration: { voters: [], outgoing: [], learners: [], ...configuration },
       position: POSITION,
-      ...{ timeoutMs, isDoubtful },
+      timeoutMs,
+      isDoubtful,
       ...(without === undefined ? {} : { withoutNode: nodeOf(without) }),
     }).then((isHeld) => {
       result = { isHeld, ms: this.clock.nowMs() - beganMs };

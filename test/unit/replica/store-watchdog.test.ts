@@ -22,8 +22,13 @@ class Scene {
 
   constructor() {
     const peers = ["b", "c", "learner"].map((member, nth) => ({
-      ...{ member, match: nth, isActive: true },
-      ...{ next: 1, state: "replicate" as const, isResting: false, rttMs: null },
+      member,
+      match: nth,
+      isActive: true,
+      next: 1,
+      state: "replicate" as const,
+      isResting: false,
+      rttMs: null,
     }));
     const scene = this;
     const replica: ReplicaPart = {

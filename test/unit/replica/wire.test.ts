@@ -23,8 +23,10 @@ import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import { RAW } from "../../harness/raw-cbor.ts";
 import { FORMAT_1 } from "./format-1.ts";
 
-const [A, B] = ["a".repeat(32), "b".repeat(32)];
-const [from, to] = [memberIdOf(A, "00000001"), memberIdOf(B, "00000002")];
+const A = "a".repeat(32);
+const B = "b".repeat(32);
+const from = memberIdOf(A, "00000001");
+const to = memberIdOf(B, "00000002");
 const MALFORMED = { code: "malformed-message" };
 
 const data = Buffer.from([0xda, 0x7a]);

@@ -6,7 +6,8 @@ import { ManualClock } from "../../harness/manual-clock.ts";
 
 function setUp() {
   const clock = new ManualClock();
-  const [lock, order] = [new WriteLock(clock), [] as string[]];
+  const lock = new WriteLock(clock);
+  const order = [] as string[];
   const acquire = (client: string, ms = 1_000) =>
     lock.acquire(client, new Deadline(clock, ms), () => undefined).then(() => order.push(client));
   const write = () => lock.share(new Deadline(clock, 1_000), async () => order.push("write"));
@@ -28,7 +29,8 @@ t.test("clients take turns, and the waiting plain writes go between any two tran
 t.test("plain writes go on when the transaction that they wait behind gives up", async (t) => {
   const { clock, lock, order, acquire, write } = setUp();
   void lock.share(new Deadline(clock, 1_000), () => new Promise(() => undefined));
-  const [acquired, written] = [acquire("a", 100), write()];
+  const acquired = acquire("a", 100);
+  const written = write();
   await turn();
   t.strictSame(order, []);
   clock.advance(100);

@@ -18,10 +18,8 @@ import { systemClock } from "../../../agent/platform/clock.ts";
 import { CLUSTER, eventually, meshed, nodeIdOf, openBus, urlOf } from "../../harness/bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../../harness/bus/node-with-certificate.ts";
 
-const [OLD, NEW] = [
-  { number: 1, secret: Buffer.alloc(32, 7) },
-  { number: 2, secret: Buffer.alloc(32, 8) },
-];
+const OLD = { number: 1, secret: Buffer.alloc(32, 7) };
+const NEW = { number: 2, secret: Buffer.alloc(32, 8) };
 const GUEST = nodeIdOf("f");
 const REQUEST = Buffer.from([UNAUTHENTICATED_REQUEST, 1]);
 const answer = unauthenticatedResponse(Buffer.from("yes"));
@@ -54,7 +52,8 @@ async function guestOf(bus: Bus, nodeId = GUEST, localAddress = "127.0.0.1"): Pr
 const isCutOff = (client: MqttClient): Promise<void> => eventually("it is cut off", () => !client.connected);
 
 t.test("a client without a cluster certificate", async (t) => {
-  const [one, two] = [nodeWithCertificate(OLD.secret), nodeWithCertificate(OLD.secret)];
+  const one = nodeWithCertificate(OLD.secret);
+  const two = nodeWithCertificate(OLD.secret);
   const limits = { brokerGuestsMax: 3, brokerGuestMs: 1_000 };
   const a = await openBus("a", { ...one, limits });
   const b = await openBus("b", { ...two, seeds: [urlOf(a)] });
@@ -72,7 +71,8 @@ t.test("a client without a cluster certificate", async (t) => {
     const found = await requestUnauthenticated(urlOf(a), requester, {
       encode: (to) => Buffer.from(`to ${to}`),
       read: (bytes) => bytes.toString(),
-      ...{ timeoutMs: 10_000, signal: new AbortController().signal },
+      timeoutMs: 10_000,
+      signal: new AbortController().signal,
     });
     t.equal(found, "yes");
     t.strictSame(asked, [`to ${one.nodeId}`]);

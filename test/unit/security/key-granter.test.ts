@@ -23,20 +23,33 @@ const SECRET = Buffer.alloc(32, 1);
 const CLUSTER_ID = "c".repeat(32);
 
 t.test("a cluster node gets the keys, whatever others request in the same second", async (t) => {
-  const [requester, member, stranger] = [identityOf("a"), identityOf("b"), identityOf("c")];
+  const requester = identityOf("a");
+  const member = identityOf("b");
+  const stranger = identityOf("c");
   const keys = await ClusterKeys.open({
-    ...{ directory: new MemoryDirectory(), identity: member.identity, fileKey: SECRET },
+    directory: new MemoryDirectory(),
+    identity: member.identity,
+    fileKey: SECRET,
   });
   const first = nextKeyRecord({
-    ...{ clusterId: CLUSTER_ID, record: null, ring: ringOf(SECRET), isFromOperator: false, isOverdue: false },
+    clusterId: CLUSTER_ID,
+    record: null,
+    ring: ringOf(SECRET),
+    isFromOperator: false,
+    isOverdue: false,
     nodes: new Map([requester, member].map(({ nodeId, identity }) => [nodeId, publicKeyOf(identity)])),
-    ...{ reports: [], newSecret: () => SECRET },
+    reports: [],
+    newSecret: () => SECRET,
   });
   if (first === null) throw new Error("there is no key");
   await keys.follow(first.record, { clusterId: CLUSTER_ID, revision: 1 });
   const bus = await openBusWithKey("b", SECRET);
   grantKeys({
-    ...{ cluster: CLUSTER, bus, keys, clock: new ManualClock(), logger: quietLogger },
+    cluster: CLUSTER,
+    bus,
+    keys,
+    clock: new ManualClock(),
+    logger: quietLogger,
     tokens: { redeem: async () => false },
     scope: scopeFor(t),
   });

@@ -17,7 +17,9 @@ import { ManualClock } from "../../harness/manual-clock.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 
 const CLUSTER = "shop";
-const [requester, member, other] = [identityOf("a"), identityOf("b"), identityOf("c")];
+const requester = identityOf("a");
+const member = identityOf("b");
+const other = identityOf("c");
 const to = { cluster: CLUSTER, nodeId: member.nodeId };
 const RETRY_MS = 2_000;
 const SECRET = Buffer.alloc(32, 5);
@@ -65,7 +67,11 @@ t.test(
       token: { cluster: CLUSTER, key: newTokenKey(), members: [member.nodeId], brokers: [] },
       brokers: [{ url: `mqtt://127.0.0.1:${port}`, login: null }],
       tls: new TlsClient({ certificate: null, siteAuthorities: null }),
-      ...{ identity, directory, known, clock, signal: new AbortController().signal },
+      identity,
+      directory,
+      known,
+      clock,
+      signal: new AbortController().signal,
       isOther: () => true,
       logger: { log: (level, message) => logged.push(`${level}: ${message}`) },
     });

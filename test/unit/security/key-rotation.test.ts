@@ -59,7 +59,9 @@ class TestKeys {
   async step(leader: TestNode, change: Partial<KeysView> = {}): Promise<string | null> {
     const up = this.nodes.filter((node) => !this.away.has(node));
     const step = nextKeyRecord({
-      ...{ clusterId: CLUSTER_ID, record: this.record, ring: leader.keys.ring },
+      clusterId: CLUSTER_ID,
+      record: this.record,
+      ring: leader.keys.ring,
       isFromOperator: leader.keys.origin === "operator",
       nodes: new Map(this.nodes.map((node) => [node.nodeId, this.away.has(node) ? null : node.publicKey])),
       reports: up.map(({ keys }): KeyReport => keys.report),
@@ -100,7 +102,8 @@ class TestKeys {
 }
 
 t.test("a wrapped key can only be unwrapped by its node, for its key number and cluster", async (t) => {
-  const [a, b] = [await openNode("a"), await openNode("b")];
+  const a = await openNode("a");
+  const b = await openNode("b");
   const key = { number: 7, secret: SECRET };
   const wrapped = wrapKey(key, CLUSTER_ID, a.publicKey);
   if (wrapped === null) throw new Error("it is a public key");
@@ -220,7 +223,9 @@ t.test("the cluster key is rotated step by step, whichever node leads", async (t
 t.test(
   "a node that is removed without a rotation stays banned for as long as it knows a valid key",
   async (t) => {
-    const [a, b, c] = [await openNode("a"), await openNode("b"), await openNode("c")];
+    const a = await openNode("a");
+    const b = await openNode("b");
+    const c = await openNode("c");
     const all = new TestKeys([a, b, c]);
     await all.settle([a]);
     const without = async (before: TestKeys, gone: typeof a): Promise<TestKeys> => {
@@ -242,7 +247,8 @@ t.test(
 );
 
 t.test("a cluster that continues under a new ID wraps its keys again", async (t) => {
-  const [a, b] = [await openNode("a"), await openNode("b")];
+  const a = await openNode("a");
+  const b = await openNode("b");
   const cluster = new TestKeys([a, b]);
   await cluster.settle([a]);
   await cluster.settle([a], { clusterId: "d".repeat(32) });
@@ -324,7 +330,11 @@ t.test("followKeyRecord accepts a record that existed before the node knew its c
   const [node] = cluster.nodes;
   if (node === undefined) throw new Error("one node");
   const record = nextKeyRecord({
-    ...{ clusterId: CLUSTER_ID, record: null, ring: node.keys.ring, isFromOperator: false, isOverdue: false },
+    clusterId: CLUSTER_ID,
+    record: null,
+    ring: node.keys.ring,
+    isFromOperator: false,
+    isOverdue: false,
     nodes: new Map([[node.nodeId, node.publicKey]]),
     reports: [node.keys.report],
     newSecret: () => SECRET,

@@ -71,7 +71,8 @@ function connectTo(url: string, options: ConnectionOptions): TLSSocket {
 }
 
 t.test("nodes with certificates of one cluster", async (t) => {
-  const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
+  const one = nodeWithCertificate(KEY);
+  const two = nodeWithCertificate(KEY);
   const a = await openBus("a", one);
   // A silent connection outlasts the test, unless the bus closes it.
   const limits = { brokerConnectTimeoutMs: 10 * DEADLINE_MS };
@@ -130,7 +131,8 @@ t.test("nodes with certificates of one cluster", async (t) => {
 });
 
 t.test("a datagram on its receiver's own TLS link is not encrypted, and goes to no client", async (t) => {
-  const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
+  const one = nodeWithCertificate(KEY);
+  const two = nodeWithCertificate(KEY);
   const a = await openBus("a", one);
   const b = await openBus("b", { ...two, seeds: [urlOf(a)] });
   t.teardown(() => Promise.all([a.close(), b.close()]));
@@ -140,7 +142,8 @@ t.test("a datagram on its receiver's own TLS link is not encrypted, and goes to 
   const copy = await clientOf(urlOf(a), one);
   t.teardown(() => copy.endAsync());
   await copy.subscribeAsync(inbox);
-  const [heard, read]: [number[], number[]] = [[], []];
+  const heard: number[] = [];
+  const read: number[] = [];
   a.onDatagram("text", (_from, body) => heard.push(body.length));
   copy.on("message", (_topic, payload) => read.push(payload.length));
   b.send(one.nodeId, "text", Buffer.alloc(5_000));
@@ -153,8 +156,12 @@ t.test("a datagram on its receiver's own TLS link is not encrypted, and goes to 
 t.test("the broker reports which member has published a datagram", async (t) => {
   const { nodeId, certificate } = nodeWithCertificate(KEY);
   const broker = await EmbeddedBroker.open({
-    ...{ nodeId, certificate, listen: { host: "127.0.0.1", port: 0 } },
-    ...{ limits: DEFAULT_BUS_LIMITS, clock: systemClock, logger: quietLogger },
+    nodeId,
+    certificate,
+    listen: { host: "127.0.0.1", port: 0 },
+    limits: DEFAULT_BUS_LIMITS,
+    clock: systemClock,
+    logger: quietLogger,
   });
   t.teardown(() => broker.close());
   const inbox = inboxTopic(CLUSTER, nodeId);
@@ -178,7 +185,8 @@ t.test("the broker reports which member has published a datagram", async (t) => 
 });
 
 t.test("a site broker that claims to be a node's own does not displace any link", async (t) => {
-  const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
+  const one = nodeWithCertificate(KEY);
+  const two = nodeWithCertificate(KEY);
   const b = await openBus("b", two);
   // This broker tells every client that it belongs to the given node.
   const posing = async ({ nodeId }: Member): Promise<SiteBroker> => {

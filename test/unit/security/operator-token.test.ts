@@ -2,7 +2,8 @@ import { generateKeyPairSync } from "node:crypto";
 import { t } from "tap";
 import { isOperatorToken, operatorToken } from "../../../agent/core/security/keys/operator-token.ts";
 
-const [key, other] = [generateKeyPairSync("ed25519").privateKey, generateKeyPairSync("ed25519").privateKey];
+const key = generateKeyPairSync("ed25519").privateKey;
+const other = generateKeyPairSync("ed25519").privateKey;
 const order = { port: 4001, method: "POST", path: "/cluster/access?name=me" };
 const SAID_MS = 1_700_000_000_000;
 const now = { wallMs: SAID_MS + 10, upMs: 1_000_000 };

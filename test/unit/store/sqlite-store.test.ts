@@ -21,9 +21,24 @@ t.test("values", async (t) => {
 
   t.test("apply() and query() keep every value exactly", async (t) => {
     const values = [
-      ...[null, 0, -1, 2 ** 53 - 1, 1.5, 1e300, -0.1, Number.POSITIVE_INFINITY],
-      ...[2n ** 63n - 1n, -(2n ** 63n), 2n ** 53n + 1n, "", "x", "a\0b", "žluťoučký 🐎 \uFFFD", "'\"`"],
-      ...[Uint8Array.of(), Uint8Array.of(0, 1, 255)],
+      null,
+      0,
+      -1,
+      2 ** 53 - 1,
+      1.5,
+      1e300,
+      -0.1,
+      Number.POSITIVE_INFINITY,
+      2n ** 63n - 1n,
+      -(2n ** 63n),
+      2n ** 53n + 1n,
+      "",
+      "x",
+      "a\0b",
+      "žluťoučký 🐎 \uFFFD",
+      "'\"`",
+      Uint8Array.of(),
+      Uint8Array.of(0, 1, 255),
     ];
     for (const [id, value] of values.entries()) {
       const result = await node.executeOne("INSERT INTO v VALUES (?, ?)", [id, value]);

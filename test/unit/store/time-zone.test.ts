@@ -21,7 +21,8 @@ t.test("lookUpTimeZone() finds short, odd and negative offsets to the second", a
     ["Africa/Monrovia", "1972-01-07T00:44:30Z", -2_670, 0],
   ] as const;
   for (const [name, change, before, after] of cases) {
-    const [zone, timeS] = [lookUpTimeZone(name), Date.parse(change) / 1_000];
+    const zone = lookUpTimeZone(name);
+    const timeS = Date.parse(change) / 1_000;
     t.same([offsetAt(zone, timeS - 1), offsetAt(zone, timeS)], [before, after], `${name} at ${change}`);
   }
 });

@@ -202,7 +202,8 @@ t.test(
     if (release === null) throw new Error("the box does not want a turn");
     const failed = { ...first, state: withFailure(first.state, { release, node: "n1", why: "no port." }) };
     t.strictSame(planRestart(failed), {
-      ...{ candidates: [], isQueued: false },
+      candidates: [],
+      isQueued: false,
       problems: [
         createProblem(
           "a-change-has-failed",

@@ -18,10 +18,8 @@ function releaseOf(name: string, version: string, number: number): Release {
   return { name, version, number, sha256: `${name} ${version}`, from: "", bytes: 1 };
 }
 
-const [OLDER, NEWER] = [
-  releaseOf("patches", "2027-01-04.090000", 1),
-  releaseOf("patches", "2027-01-11.090000", 2),
-];
+const OLDER = releaseOf("patches", "2027-01-04.090000", 1);
+const NEWER = releaseOf("patches", "2027-01-11.090000", 2);
 const TILL = releaseOf("till", "12", 3);
 
 /** Returns the versions that a box would install, in order. */

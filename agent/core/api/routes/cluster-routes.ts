@@ -213,10 +213,8 @@ function addAccessRoutes(
       const role = parameters.choice("role", ROLES, "reader");
       const ttlMs =
         parameters.text("ttl") === undefined ? undefined : parameters.durationMs("ttl", 0, ACCESS_TTL_MS_MAX);
-      const [topics, passwordHash] = [
-        parameters.text("topics")?.split(","),
-        parameters.text("password-hash"),
-      ];
+      const topics = parameters.text("topics")?.split(",");
+      const passwordHash = parameters.text("password-hash");
       const share = parameters.integer("share", 1);
       if (Number(share) > 100) throw new TrivetError("bad-parameter", "share must be at most 100.");
       const token = await access.create({

@@ -272,7 +272,8 @@ export class ClusterCipher {
       this.#peers.delete(oldest.nodeId);
     }
     // Copy the keys, because they are views of a packet.
-    const [publicKey, process] = [Buffer.from(announced.publicKey), Buffer.from(announced.process)];
+    const publicKey = Buffer.from(announced.publicKey);
+    const process = Buffer.from(announced.process);
     const peer = { nodeId, publicKey, process, shared, epoch, channels: new Map() };
     this.#peers.set(nodeId, peer);
     this.#openChannels(peer);

@@ -143,7 +143,8 @@ export class BrokerMesh implements BrokerLinkOwner {
     for (const url of wanted) {
       if (this.#links.has(url)) continue;
       const login = this.#options.logins?.get(url) ?? null;
-      const [path, clientSecret] = [this.#nextPath++, this.#clientSecret];
+      const path = this.#nextPath++;
+      const clientSecret = this.#clientSecret;
       const link = new BrokerLink({ ...this.#options, url, login, path, clientSecret, owner: this });
       this.#links.set(url, link);
       link.start();

@@ -77,7 +77,7 @@ export class Transfers<Subject> {
     const next = (offset: number): Promise<Uint8Array> => this.#request(source, { transfer, offset });
     const first = await this.#request(source, { transfer, offset: 0, subject });
     return (async function* () {
-      for (let [chunk, offset] = [first, 0]; chunk.length > 0; chunk = await next(offset)) {
+      for (let chunk = first, offset = 0; chunk.length > 0; chunk = await next(offset)) {
         yield chunk;
         offset += chunk.length;
       }

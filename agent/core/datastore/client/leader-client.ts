@@ -139,7 +139,8 @@ export class LeaderClient {
   constructor(options: LeaderClientOptions) {
     this.#options = options;
     options.scope.defer(options.leaders.onChange((leader) => this.#abandonForwards(nodeIdOf(leader))));
-    const [propose, notStarted] = [this.propose.bind(this), this.#notStarted.bind(this)];
+    const propose = this.propose.bind(this);
+    const notStarted = this.#notStarted.bind(this);
     const batcher = (of: BatchedWrite["kind"]): WriteBatcher =>
       new WriteBatcher({ ...options, of, propose, notStarted });
     this.#batchers = { sql: batcher("sql"), kv: batcher("kv"), stream: batcher("stream") };

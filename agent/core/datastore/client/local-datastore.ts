@@ -158,7 +158,8 @@ export class LocalDatastore implements Datastore {
 
   async #onTransact(body: Uint8Array, deadlineMs: number): Promise<Uint8Array> {
     const { replica, clock } = this.#options;
-    const [request, deadline] = [TRANSACTION_REQUEST.decode(body), Deadline.at(clock, deadlineMs)];
+    const request = TRANSACTION_REQUEST.decode(body);
+    const deadline = Deadline.at(clock, deadlineMs);
     if ("statements" in request) await this.#parseQueue.wait(request.statements);
     return TRANSACTION_RESPONSE.encode(
       await deadline.race(replica.transactions.handle(request, deadline), outcomeUnknown),

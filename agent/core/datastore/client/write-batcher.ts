@@ -184,9 +184,11 @@ export class WriteBatcher {
   /** Proposes the writes as one batch, and settles those that it can. Returns the others, which are certain not to have been applied. */
   async #attempt(batch: readonly Waiting[]): Promise<readonly Waiting[]> {
     const { of, propose, scope, notStarted } = this.#options;
-    const [writes, deadlines] = [batch.map(({ write }) => write), batch.map(({ deadline }) => deadline)];
+    const writes = batch.map(({ write }) => write);
+    const deadlines = batch.map(({ deadline }) => deadline);
     const latest = deadlines.reduce((a, b) => (b.atMs > a.atMs ? b : a));
-    const [progress, timer] = [{ mayBeApplied: false }, scope.timeout()];
+    const progress = { mayBeApplied: false };
+    const timer = scope.timeout();
     const expire = (all: readonly Waiting[]): void => {
       const open = withoutExpired(all, progress.mayBeApplied ? writeTimeout : notStarted);
       if (open.length > 0) timer.set(earliestMs(open) - scope.clock.nowMs(), () => expire(open));

@@ -154,7 +154,10 @@ function relaxForeignKeys(
 ): Checked {
   /** The PRAGMAs to add, by the index of the statement that they precede. */
   const additions = new Map<number, string>();
-  let [hint, start, areOn, isExplicit] = ["", 0, true, false];
+  let hint = "";
+  let start = 0;
+  let areOn = true;
+  let isExplicit = false;
   for (let end = 0; end <= given.length; end++) {
     const found = parseScopedPragma(given[end]?.sql ?? "");
     if (end < given.length && found?.name !== "foreign_keys") continue;
@@ -197,7 +200,9 @@ function findRelaxed(
   /** The new names of the parent tables that this request renames. SQLite updates foreign keys to point to the new name. */
   const renamed = new Set<string>();
   const cascades = (table: string): boolean => renamed.has(table) || actsOnDelete(table);
-  let [from, to, lastDrop] = [statements.length, -1, -1];
+  let from = statements.length;
+  let to = -1;
+  let lastDrop = -1;
   for (const [nth, { sql }] of statements.entries()) {
     const check = checks[nth];
     if (!check?.ok || !check.traits.mayChangeSchema) continue;
@@ -285,7 +290,8 @@ function findIgnoredPragmas(
   checks: readonly SqlCheck[],
 ): readonly number[] {
   const late: number[] = [];
-  let [isOff, isWithin] = [false, false];
+  let isOff = false;
+  let isWithin = false;
   for (const [nth, { sql }] of statements.entries()) {
     const check = checks[nth];
     const frame = check && frameOf(check);

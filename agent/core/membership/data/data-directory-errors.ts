@@ -65,7 +65,8 @@ export async function toReadable(
 
 /** Names the file's owner and the `chown` command that fixes the problem. Returns null if ownership is not the problem. */
 async function describeOwner(path: string, file: string): Promise<string | null> {
-  const [uid, gid] = [process.getuid?.(), process.getgid?.()];
+  const uid = process.getuid?.();
+  const gid = process.getgid?.();
   try {
     const { uid: owner } = await stat(file);
     if (owner === uid) return null;

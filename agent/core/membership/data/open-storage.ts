@@ -85,7 +85,8 @@ export async function openOrRepairStorage(options: OpenOptions): Promise<Storage
       return await open();
     } catch (error) {
       if (!isTrivetError(error) || repaired.has(error.code)) throw error;
-      const [{ clusterId, hasOtherMembers }, waitMs] = [data, WAIT_MS[error.code]];
+      const { clusterId, hasOtherMembers } = data;
+      const waitMs = WAIT_MS[error.code];
       if (waitMs === undefined || clusterId === null) throw error;
       if (!hasOtherMembers) throw lastReplica(error);
       repaired.add(error.code);

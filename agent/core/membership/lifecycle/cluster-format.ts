@@ -8,7 +8,8 @@ import { allMembers } from "../member-sets.ts";
 import { announcedFormat, peersIn } from "../presence.ts";
 
 const TICKS_PER_DELAY = 60;
-const [TICK_MS_MIN, TICK_MS_MAX] = [1_000, 60_000];
+const TICK_MS_MIN = 1_000;
+const TICK_MS_MAX = 60_000;
 const TIMEOUT_MS = 10_000;
 
 interface ClusterFormatOptions extends Pick<ReplicaOptions, "store" | "clusterId" | "memberId">, Context {

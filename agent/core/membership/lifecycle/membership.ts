@@ -263,7 +263,9 @@ export class Membership {
   }
 
   async #requireRecoverable(kept: History | null) {
-    const [{ clusterId }, { damage }, member] = [this.#options.data, this.#lifecycle, this.#present];
+    const { clusterId } = this.#options.data;
+    const { damage } = this.#lifecycle;
+    const member = this.#present;
     if (damage !== null) throw damaged(damage);
     if (clusterId === null || member === null) throw noCluster();
     const isForked = member.replica.state.fault === "forked";

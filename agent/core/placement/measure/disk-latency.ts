@@ -110,7 +110,8 @@ class TimedFile implements DiskFile {
   }
 
   sync(): Promise<void> {
-    const [end, bytes] = [this.#end, this.#bytes];
+    const end = this.#end;
+    const bytes = this.#bytes;
     this.#end = null;
     this.#bytes = 0;
     return end === null ? this.#file.sync() : endAfter(end, this.#file.sync(), bytes);

@@ -219,7 +219,8 @@ async function readCgroupMemory(files: SystemFiles): Promise<number | null> {
   const [, group] = /^0::(\/.*)$/m.exec((await files.read("proc/self/cgroup")) ?? "") ?? [];
   if (group === undefined) return null;
   const path = `sys/fs/cgroup${group}`;
-  const [max, current] = [await files.read(`${path}/memory.max`), await files.read(`${path}/memory.current`)];
+  const max = await files.read(`${path}/memory.max`);
+  const current = await files.read(`${path}/memory.current`);
   if (max === null || current === null || !/^\d+$/.test(max) || !/^\d+$/.test(current)) return null;
   // The page cache counts as available, since the kernel reclaims it before it refuses memory.
   const [, cached = "0"] =

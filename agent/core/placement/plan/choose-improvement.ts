@@ -134,7 +134,8 @@ export function explainImprovement({ improvement, dueInMs }: DueImprovement): st
 
 function compareDue(one: DueImprovement, other: DueImprovement): number {
   if (one.dueInMs !== other.dueInMs) return one.dueInMs - other.dueInMs;
-  const [a, b] = [one.improvement, other.improvement];
+  const a = one.improvement;
+  const b = other.improvement;
   if (a.relief !== b.relief) return b.relief - a.relief;
   return gainOf(b) - gainOf(a);
 }

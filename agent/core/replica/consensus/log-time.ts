@@ -67,7 +67,8 @@ export class LogTime {
    */
   next(log: ReadableLog, appliedMs: number): number {
     this.#follow(log, appliedMs);
-    const [wallMs, nowMs] = [this.#clock.wallMs(), this.#clock.nowMs()];
+    const wallMs = this.#clock.wallMs();
+    const nowMs = this.#clock.nowMs();
     const last = this.#last;
     const aheadMs = last.timeMs - wallMs;
     let timeMs = Math.max(wallMs, last.timeMs + Math.max(0, wallMs - last.wallMs) / 2);
@@ -78,7 +79,8 @@ export class LogTime {
 
   /** Records that the command timestamped by the last call to `next` was appended. */
   entered(): void {
-    const [last, next] = [this.#last, this.#next];
+    const last = this.#last;
+    const next = this.#next;
     this.#last = next;
     this.#isLastOwn = true;
     if (next.timeMs >= last.timeMs) return;

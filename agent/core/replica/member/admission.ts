@@ -36,7 +36,8 @@ export function admit<Kind extends Submission>(
   const fault = faults.find(Boolean);
   if (fault && faults.every((each, nth) => each?.code === fault.code || isLate(nth))) throw fault;
   const refusals = faults.map((each, nth) => each ?? (isLate(nth) ? timedOut(null) : null));
-  const [refusedAt, schemaAt] = [refusals.findIndex(Boolean), proposals.findIndex(mayChangeSchema)];
+  const refusedAt = refusals.findIndex(Boolean);
+  const schemaAt = proposals.findIndex(mayChangeSchema);
   const end = Math.min(passed, ...[refusedAt, schemaAt === 0 ? 1 : schemaAt].filter((nth) => nth >= 0));
   if (end >= proposals.length) return { admitted: command };
   // mark: replica: only the front of a batch enters the log

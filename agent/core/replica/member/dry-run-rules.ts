@@ -32,7 +32,8 @@ export function insertedBytesMax(
   { statements, traits }: SqlProposal,
   { schema, dataBytes }: Pick<Store, "schema" | "dataBytes">,
 ): number {
-  let [changedPages, newBytes] = [0, 0];
+  let changedPages = 0;
+  let newBytes = 0;
   for (const [nth, { sql, parameters }] of statements.entries()) {
     const { insert = null, table: name = null } = traits[nth] ?? {};
     const table = name === null ? undefined : schema.plainTables.get(name);

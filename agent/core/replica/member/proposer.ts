@@ -343,7 +343,8 @@ export class Proposer {
       await this.settled(first.term);
       if (this.#followClock()) await this.settled(first.term);
       if (!this.#queue.has(first)) return null;
-      const [candidates, startMs] = [this.#listCandidates(first), clock.nowMs()];
+      const candidates = this.#listCandidates(first);
+      const startMs = clock.nowMs();
       const verdict = await this.#dryRun(first, candidates, this.#dryRunning.signal);
       const isSlow = clock.nowMs() - startMs > SLOW_CALL_MS;
       this.#appendPassed(candidates, verdict);
@@ -377,7 +378,8 @@ export class Proposer {
    * dry run of a better rank, whose writes might have to wait for it.
    */
   #listCandidates(first: SqlRequest): readonly Candidate[] {
-    const [candidates, timeMs] = [[] as Candidate[], this.#timeMs()];
+    const candidates = [] as Candidate[];
+    const timeMs = this.#timeMs();
     const mayJoin = (request: Request): boolean => this.#queue.rank(request) <= this.#queue.rank(first);
     let bytes = 0;
     for (const request of [...this.#queue.requests()].filter(isSqlWrite).filter(mayJoin)) {

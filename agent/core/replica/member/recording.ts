@@ -40,7 +40,8 @@ export class Recording {
   /** The write that commits the statements so far. */
   get proposal(): SqlProposal {
     const transcript = { ...this.#stamp, digest: this.#digest.value };
-    const [statements, traits] = [this.#draft.logged, this.#traits];
+    const statements = this.#draft.logged;
+    const traits = this.#traits;
     return { kind: "sql", session: null, transaction: true, statements, transcript, traits };
   }
 

@@ -141,7 +141,8 @@ export class Transactions {
     deadline: Deadline,
   ): Promise<TransactionResponse> {
     const { proposer, reads, store, lock, clock, log } = this.#options;
-    const [step, { term }] = [checkStep(statements), proposer];
+    const step = checkStep(statements);
+    const { term } = proposer;
     await deadline.race(reads.confirmLeadership(), notLeader);
     if (!proposer.leads(term)) throw notLeader();
     await lock.acquire(client, deadline, this.#enforceLimits);
@@ -149,11 +150,23 @@ export class Transactions {
       lock.release();
       throw error;
     });
-    const [id, nowMs] = [Buffer.from(stamp.seed).toString("hex"), clock.nowMs()];
+    const id = Buffer.from(stamp.seed).toString("hex");
+    const nowMs = clock.nowMs();
     this.#owner = {
-      ...{ id, index: log.commitIndex, term, recording: new Recording(store.openDraft(stamp), stamp) },
-      ...{ client, isReadOnly, sinceMs: nowMs, respondedMs: nowMs, migratedMs: 0 },
-      ...{ isMigration: false, isBusy: false, steps: 0, key, response: null },
+      id,
+      index: log.commitIndex,
+      term,
+      recording: new Recording(store.openDraft(stamp), stamp),
+      client,
+      isReadOnly,
+      sinceMs: nowMs,
+      respondedMs: nowMs,
+      migratedMs: 0,
+      isMigration: false,
+      isBusy: false,
+      steps: 0,
+      key,
+      response: null,
     };
     // The client has seen nothing yet, so it can begin again with the next leader.
     return this.#step(this.#owner, deadline, () => step).catch((error: unknown) => {
@@ -167,11 +180,9 @@ export class Transactions {
     check: () => readonly CheckedStatement[],
   ): Promise<TransactionResponse> {
     const { clock, onMigrated } = this.#options;
-    const [ticket, startMs, wasBusy] = [
-      { id: owner.id, index: owner.index, steps: ++owner.steps },
-      clock.nowMs(),
-      owner.isBusy,
-    ];
+    const ticket = { id: owner.id, index: owner.index, steps: ++owner.steps };
+    const startMs = clock.nowMs();
+    const wasBusy = owner.isBusy;
     owner.isBusy = true;
     const respond = async (): Promise<TransactionResponse> => {
       try {
@@ -262,7 +273,8 @@ export class Transactions {
 
   /** Aborts the owner if its time is up. Otherwise makes sure to be called again when it is. */
   readonly #enforceLimits = (): void => {
-    const [{ clock, lock }, owner] = [this.#options, this.#owner];
+    const { clock, lock } = this.#options;
+    const owner = this.#owner;
     if (owner === null || owner.isBusy || this.#ended.has(owner.id)) return;
     const verdict = this.#limits.check(owner, { nowMs: clock.nowMs(), isContended: lock.isWanted });
     if ("leftMs" in verdict) this.#timeout.setIfSooner(verdict.leftMs, this.#enforceLimits);

@@ -320,7 +320,10 @@ export class SnapshotManager {
     const { raft, applier, store, replicaNodes } = this.#options;
     const { id, leader, configuration, base, commitIndex } = raft;
     return {
-      ...{ id, leader, configuration, commitIndex },
+      id,
+      leader,
+      configuration,
+      commitIndex,
       replicaNodes: replicaNodes(),
       baseIndex: base.index,
       appliedIndex: applier.appliedIndex,

@@ -171,7 +171,8 @@ export class JoinTokens {
    */
   async expire(clock: Pick<Clock, "nowMs" | "wallMs">): Promise<number> {
     const tokens = await this.list("applied");
-    const [nowMs, wallMs] = [clock.nowMs(), clock.wallMs()];
+    const nowMs = clock.nowMs();
+    const wallMs = clock.wallMs();
     const expiryMs = ({ id, ttlMs, expiresMs }: RecordedToken): number =>
       this.#endsMs.get(id) ?? nowMs + Math.min(ttlMs, (expiresMs ?? Number.POSITIVE_INFINITY) - wallMs);
     const isJustStarted = nowMs < JUST_STARTED_MS;

@@ -105,7 +105,9 @@ export class CommandRunner {
 
   /** Returns a function that runs SQL with the time and the seed of `stamp`. Each of its calls continues the random numbers of the last. */
   stamped({ timeMs, seed }: Stamp): Stamped {
-    const [systemNow, now, entropy] = [Date.now, () => timeMs, createSeededEntropy(seed)];
+    const systemNow = Date.now;
+    const now = () => timeMs;
+    const entropy = createSeededEntropy(seed);
     return (run) => {
       Date.now = now;
       this.#entropy = entropy;
@@ -171,7 +173,8 @@ export class CommandRunner {
 
   /** Repeats an interactive transaction, and returns the result of its COMMIT. */
   #repeat(statements: readonly SqlStatement[], { digest }: Transcript): StatementResult {
-    const [transaction, results] = [this.open(), new ResultsDigest()];
+    const transaction = this.open();
+    const results = new ResultsDigest();
     for (const statement of statements) results.add(transaction.run(statement));
     const result =
       Buffer.compare(results.value, digest) === 0

@@ -36,7 +36,8 @@ export class DraftRunner {
   run(app: AppFile, { id, stamp, earlier, statements, limit }: DraftStep): DraftResults | null {
     if (earlier !== undefined) [this.#id, this.#logged] = [id, [...earlier]];
     if (id !== this.#id) return null;
-    const [mustReplay, startMs] = [this.#open === null, performance.now()];
+    const mustReplay = this.#open === null;
+    const startMs = performance.now();
     this.#open ??= openDraft(app, stamp);
     const { write, read, writtenBefore } = this.#open;
     const run = (): DraftResults => {
@@ -68,10 +69,8 @@ function openDraft({ file, runner, capture }: AppFile, stamp: Stamp): OpenDraft 
   runner.resetConnection();
   const transaction = runner.open();
   // Reads are not logged, so they must not use up the random numbers of the writes.
-  const [asWrite, asRead] = [
-    runner.stamped(stamp),
-    runner.stamped({ ...stamp, seed: randomBytes(SEED_BYTES) }),
-  ];
+  const asWrite = runner.stamped(stamp);
+  const asRead = runner.stamped({ ...stamp, seed: randomBytes(SEED_BYTES) });
   return {
     writtenBefore: file.connection.wasm.writes.bytes,
     write: (statement) => asWrite(() => transaction.run(statement)),

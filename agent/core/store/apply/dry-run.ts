@@ -63,7 +63,8 @@ export function withinLimit<T>(file: DatabaseFile, limit: DryRunLimit, run: () =
 
 function runBatches(app: AppFile, { batches, limit, started }: DryRun): StatementError | null {
   const { writes: disk } = app.file.connection.wasm;
-  const [endMs, writtenBefore] = [performance.now() + SLOW_CALL_MS, disk.bytes];
+  const endMs = performance.now() + SLOW_CALL_MS;
+  const writtenBefore = disk.bytes;
   // A dry run does not update the sessions, so it keeps their sequences here.
   const sequences = new Map<number, number>();
   const isNew = (session: SessionGuard | null, timeMs: number): boolean => {
@@ -75,7 +76,8 @@ function runBatches(app: AppFile, { batches, limit, started }: DryRun): Statemen
   };
   let count = 0;
   for (const batch of batches) {
-    const [run, isRetry] = [app.runner.begin(batch), !isNew(batch.session, batch.timeMs)];
+    const run = app.runner.begin(batch);
+    const isRetry = !isNew(batch.session, batch.timeMs);
     let resultBytes = 0;
     for (const [nth, write] of batch.writes.entries()) {
       Atomics.store(started, 0, count++);
@@ -107,10 +109,8 @@ function runWrite(
   // those messages are at least half full, so the database may grow by about twice the size of the messages.
   const isDeletion =
     !mayGrow && statements.every(({ sql }) => /^(?:DELETE|DROP)$/.test(readSqlShape(sql).verb));
-  const [usedBefore, appendedBefore] = [
-    mayGrow ? null : file.usedBytes,
-    isDeletion ? stream.appended.bytes : 0,
-  ];
+  const usedBefore = mayGrow ? null : file.usedBytes;
+  const appendedBefore = isDeletion ? stream.appended.bytes : 0;
   const mayDefine =
     statements.some(({ sql }) => MAY_DEFINE.test(sql)) && !statements.some(({ isInternal }) => isInternal);
   const schemaBefore = mayDefine ? readSchema(file) : null;

@@ -76,7 +76,9 @@ export abstract class ReplicatedDatabase {
 
   /** Opens a session. Also removes expired sessions and abandoned loads, and evicts the least recently used session if there is no room. */
   openSession(index: number, command: OpenSessionCommand): EntryOutcome {
-    const [{ file }, { timeMs }, id] = [this, command, sessionIdOf(command, index)];
+    const { file } = this;
+    const { timeMs } = command;
+    const id = sessionIdOf(command, index);
     file.begin();
     file.run("DELETE FROM _trivet_sessions WHERE used_ms < ?", [timeMs - SESSION_TTL_MS]);
     const count = Number(file.connection.readValue("SELECT count(*) FROM _trivet_sessions"));
@@ -118,7 +120,8 @@ export abstract class ReplicatedDatabase {
     run: (write: Each, nth: number) => Executed,
   ): EntryOutcome {
     return this.execute(index, batch, () => {
-      const [results, kv]: [CommandResult[], KvChange[]] = [[], []];
+      const results: CommandResult[] = [];
+      const kv: KvChange[] = [];
       let bytes = 0;
       for (const write of batch.writes) {
         if (bytes > BATCH_RESULT_BYTES) break;

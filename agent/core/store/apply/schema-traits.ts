@@ -17,13 +17,13 @@ const STREAM_COPIES = 12;
 
 export function readSchemaTraits(file: DatabaseFile, { topics: captured }: Capture): SchemaTraits {
   const plainTables = new Map<string, PlainTable>();
-  let [hasVirtualTable, hasSequences] = [false, false];
+  let hasVirtualTable = false;
+  let hasSequences = false;
   file.read(TABLES, [], (row) => {
-    const [name, sql] = [String(row.readColumn(0)), String(row.readColumn(1))];
-    const [indexedColumns, hasTriggerOrIndexExpression] = [
-      Number(row.readColumn(2)),
-      row.readColumn(3) !== 0,
-    ];
+    const name = String(row.readColumn(0));
+    const sql = String(row.readColumn(1));
+    const indexedColumns = Number(row.readColumn(2));
+    const hasTriggerOrIndexExpression = row.readColumn(3) !== 0;
     const isVirtual = /^CREATE VIRTUAL TABLE /i.test(sql);
     hasVirtualTable ||= isVirtual;
     hasSequences ||= name === "sqlite_sequence";

@@ -45,7 +45,8 @@ export class StateFile extends ReplicatedDatabase {
         "This data needs a newer release of Trivet. Reinstall the newer release.",
       );
     this.#objects = new ObjectTable(file);
-    const [bytes, terms] = [file.readMeta("configuration"), file.readMeta("terms")];
+    const bytes = file.readMeta("configuration");
+    const terms = file.readMeta("terms");
     invariant(bytes === null || bytes instanceof Uint8Array, "a configuration is bytes");
     this.#configuration = bytes && { index: Number(file.readMeta("configuration_index")), bytes };
     this.#terms = typeof terms === "string" ? JSON.parse(terms) : [];

@@ -278,7 +278,8 @@ export class StateMachine {
         return files.reduce((_, file) => file.openSession(index, command), NO_OUTCOME);
       }
       case "load": {
-        const [sql, keys] = [this.app.load(index, command), this.#state.load(index, command)];
+        const sql = this.app.load(index, command);
+        const keys = this.#state.load(index, command);
         if (this.app.isSuperseded) this.#adoptRestored(index, command.timeMs);
         return { ...sql, results: [...sql.results, ...keys.results] };
       }
@@ -328,7 +329,8 @@ export class StateMachine {
 
   /** Switches to `restored.db`, and rolls this entry back in the old file. `SqliteStore.apply` has already ended any open snapshot. */
   #adoptRestored(index: number, timeMs: number): void {
-    const [old, { formats }] = [this.app.file, this.app.capture];
+    const old = this.app.file;
+    const { formats } = this.app.capture;
     copyReservedTables(old, this.#directory);
     old.run("ROLLBACK");
     this.setPin(null);

@@ -39,7 +39,8 @@ interface Table {
 /** Writes the SQL that recreates the database, like `sqlite3 .dump`. Throws `SqliteError`, `StatementError` or a system error. */
 export function dumpDatabase(connection: SqliteConnection, path: string): void {
   withFile(path, "w", (file) => {
-    let [buffered, end] = ["", 0];
+    let buffered = "";
+    let end = 0;
     for (const statement of dumpStatements(connection)) {
       buffered += `${statement};\n`;
       if (buffered.length < BUFFERED_MAX) continue;

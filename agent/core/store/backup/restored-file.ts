@@ -50,7 +50,8 @@ export function copyReservedTables(app: DatabaseFile, directory: string): void {
 
 /** Durably renames `restored.db` to `app.db`. Both must be checkpointed and closed. */
 export function swapRestored(directory: string): void {
-  const [restored, app] = [join(directory, RESTORED_NAME), join(directory, "app.db")];
+  const restored = join(directory, RESTORED_NAME);
+  const app = join(directory, "app.db");
   // Remove the old file's page checksums first, because they would make the new file seem corrupt. Missing checksums are simply rebuilt.
   rmSync(sumsName(app), { force: true });
   syncDirectoryNow(directory);

@@ -158,7 +158,8 @@ export function encodeObjectKey({ kind, namespace, name }: ObjectKey): Uint8Arra
 export function decodeObject({ key, value, modRevision, createRevision }: KeyValue): StoredObject {
   const [kind = "", namespace = "", name = ""] = Buffer.from(key).toString().split("\0");
   const uid = Buffer.from(value.subarray(0, UID_BYTES)).toString();
-  const [revision, createdRevision] = [Number(modRevision), Number(createRevision)];
+  const revision = Number(modRevision);
+  const createdRevision = Number(createRevision);
   return { kind, namespace, name, uid, revision, createdRevision, body: value.subarray(UID_BYTES) };
 }
 

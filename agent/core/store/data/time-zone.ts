@@ -57,7 +57,8 @@ export function lookUpTimeZone(name: string): TimeZone {
   const offsets: [number, number][] = [[0, offset]];
   for (let timeS = 0; timeS < END_S; timeS += STEP_S) {
     if (readOffset(timeS + STEP_S) === offset) continue;
-    let [before, after] = [timeS, timeS + STEP_S];
+    let before = timeS;
+    let after = timeS + STEP_S;
     while (after - before > 1) {
       const middle = Math.floor((before + after) / 2);
       if (readOffset(middle) === offset) before = middle;

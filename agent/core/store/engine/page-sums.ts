@@ -45,7 +45,8 @@ const FORMAT = 3;
 const IS_OPEN_AT = 16;
 const HEADER_BYTES = IS_OPEN_AT + 1;
 /** The values of the open flag. They differ in every bit, so that a bit flip cannot turn one into the other. */
-const [CLOSED, OPEN] = [0x00, 0xff];
+const CLOSED = 0x00;
+const OPEN = 0xff;
 const STATE_BYTES = 28;
 const CRC_BYTES = 4;
 const SUM_BYTES = 4;

@@ -300,7 +300,9 @@ const UNSYNCED_BYTES_MAX = 16 * 1024 * 1024;
 /** Counts SQLite's writes by wrapping `fs.writeSync`, which this build uses to write files. Call this once per thread. */
 function countDiskWrites(): DiskWrites {
   const { writeSync } = fs;
-  let [bytes, left, isExceeded] = [0, Number.POSITIVE_INFINITY, false];
+  let bytes = 0;
+  let left = Number.POSITIVE_INFINITY;
+  let isExceeded = false;
   const counted = (
     file: number,
     buffer: Uint8Array,

@@ -59,7 +59,8 @@ export class LeaseTable {
     const [where, parameters] = id === 0 ? ["ORDER BY id", []] : ["AND id = ?", [id]];
     const sql = `SELECT id, ttl, expires_ms, is_kept FROM _trivet_lease WHERE ttl > 0 ${where}`;
     this.#file.read(sql, parameters, (row) => {
-      const [ttl, expiresMs] = [Number(row.readColumn(1)), Number(row.readColumn(2))];
+      const ttl = Number(row.readColumn(1));
+      const expiresMs = Number(row.readColumn(2));
       leases.push({ id: row.readColumn(0) as Integer, ttl, expiresMs, isKept: row.readColumn(3) === 1 });
       return true;
     });

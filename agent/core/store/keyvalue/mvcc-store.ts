@@ -260,7 +260,8 @@ export class MvccStore {
   sweep(): void {
     if (!this.#hasGarbage) return;
     this.#hasGarbage = false;
-    let [count, bytes] = [0, 0];
+    let count = 0;
+    let bytes = 0;
     let last: SqlValue = null;
     const sql = `SELECT id, ifnull(length(value), 0) + ifnull(length(prev_value), 0) FROM ${this.#log} WHERE id < ${FIRST_ID} ORDER BY id`;
     this.#file.read(sql, [this.#compacted], (row) => {

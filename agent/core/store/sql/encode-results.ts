@@ -68,7 +68,8 @@ function isPlain(results: CommandResult): boolean {
 }
 
 function assertFormatFits(results: CommandResult, { associative, blobArray }: ResultFormat): void {
-  let [blobBytes, nameBytes] = [0, 0];
+  let blobBytes = 0;
+  let nameBytes = 0;
   for (const { columns, values } of results.filter((result) => result.kind === "rows")) {
     if (associative) nameBytes += values.length * Buffer.byteLength(columns.join(""));
     for (const row of blobArray ? values : [])

@@ -132,7 +132,8 @@ const SETTINGS: ReadonlySet<string> = new Set([
 
 /** Returns the result of a PRAGMA that is emulated without calling SQLite. Returns null for any other PRAGMA. */
 export function emulatePragma(tokens: SqlTokens): StatementResult | null {
-  const [name, value] = [readName(tokens), readArgument(tokens)];
+  const name = readName(tokens);
+  const value = readArgument(tokens);
   if (ACTIONS.has(name)) return NOTHING_CHANGED;
   if (name === "wal_checkpoint") return singleRow({ busy: 0, log: 0, checkpointed: 0 });
   // This build of SQLite supports only UTF-8 and cannot report its encoding.

@@ -29,7 +29,8 @@ export function parseControl(sql: string): Control | null {
   const { verb, tokens, isExplain, hasSecond } = readSqlShape(sql, CONTROL_TOKENS_MAX);
   if (isExplain || hasSecond || !CONTROL_VERBS.includes(verb)) return null;
   const words = Array.from({ length: tokens.length }, (_, at) => tokens.text(at).toUpperCase());
-  const [begin, end] = [BEGIN.exec(words.join(" ")), END.exec(words.join(" "))];
+  const begin = BEGIN.exec(words.join(" "));
+  const end = END.exec(words.join(" "));
   if (begin !== null) return { kind: "begin", isReadOnly: begin[1] !== undefined };
   if (end !== null) return { kind: end[1] === "ROLLBACK" ? "rollback" : "commit" };
   if (!SAVEPOINT.test([...words.slice(0, -1), "?"].join(" "))) return null;

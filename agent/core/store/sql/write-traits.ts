@@ -68,7 +68,8 @@ function hasQuery(tokens: SqlTokens): boolean {
 function readPlainInsert(tokens: SqlTokens): PlainInsert | null {
   const valuesAt = tokens.isOperator(0, "(") ? tokens.findIndex((at) => tokens.isOperator(at, ")")) + 1 : 0;
   if (tokens.keyword(valuesAt) !== "VALUES") return null;
-  let [rows, namedParameters] = [0, 0];
+  let rows = 0;
+  let namedParameters = 0;
   for (let at = valuesAt + 1; at < tokens.length; at++) {
     if (tokens.isOperator(at, "(")) rows += 1;
     else if (tokens.isParameter(at)) namedParameters += tokens.text(at) === "?" ? 0 : 1;

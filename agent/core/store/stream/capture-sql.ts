@@ -40,7 +40,8 @@ interface IndexPart {
 
 export const NOTES = "_trivet_conflicts";
 /** With more columns, the triggers would exceed SQLite's limit on the depth of an expression. */
-export const [COLUMNS_MAX, KEY_COLUMNS_MAX] = [400, 16];
+export const COLUMNS_MAX = 400;
+export const KEY_COLUMNS_MAX = 16;
 export const CREATE_NOTES = `CREATE TEMP TABLE IF NOT EXISTS ${NOTES} (topic, payload, ${Array.from({ length: KEY_COLUMNS_MAX }, (_, nth) => `k${nth}`)})`;
 const ROWID = partOf("_rowid_");
 /** The first format in which messages may have a rowid, or collations. */
@@ -173,7 +174,7 @@ function parseIndex(sql: string): { readonly terms: readonly string[]; readonly 
   const written = (from: number, to: number): string =>
     from < to ? tokens.slice(from, to).written(to - from) : "";
   const terms: string[] = [];
-  for (let [at, start, depth] = [0, 0, 0]; at < tokens.length; at++) {
+  for (let at = 0, start = 0, depth = 0; at < tokens.length; at++) {
     if (tokens.isOperator(at, "(") && depth++ === 0) start = at + 1;
     const isLast = tokens.isOperator(at, ")") && --depth === 0;
     if (!isLast && !(depth === 1 && tokens.isOperator(at, ","))) continue;
@@ -193,7 +194,8 @@ export function topicOf(table: string): string {
 /** Returns the table's triggers, each as the text after CREATE TRIGGER. The AFTER INSERT text changes only if a reset would. */
 export function defineTriggers(shape: TableShape): readonly string[] {
   const { name, columns, key, references, identity, conflicts } = shape;
-  const [table, topic] = [`main.${quoteName(name)}`, quoteText(topicOf(name))];
+  const table = `main.${quoteName(name)}`;
+  const topic = quoteText(topicOf(name));
   const from = `FROM ${table} AS ${aliasOf(name)} WHERE`;
   const trigger = (when: string, body: string, on = table): string =>
     `${quoteName(`_trivet_${when} ${name}`)} ${when} ON ${on} BEGIN ${body} END`;
@@ -251,7 +253,8 @@ export function defineTriggers(shape: TableShape): readonly string[] {
 export function selectRows(shape: TableShape, depth: number): string {
   const { name, identity } = shape;
   const where = identity.slice(0, depth).map(({ sql, isDescending }, nth) => {
-    const [value, isText] = [`?${2 * nth + 1}`, `?${2 * nth + 2}`];
+    const value = `?${2 * nth + 1}`;
+    const isText = `?${2 * nth + 2}`;
     return `${sql} ${nth < depth - 1 ? "=" : isDescending ? "<" : ">"} iif(${isText}, CAST(${value} AS TEXT), ${value})`;
   });
   const order = identity
@@ -280,7 +283,8 @@ type Row = string | null;
 
 /** `op` is SQL. */
 function message(shape: TableShape, op: string, keyRow: Row, row: Row): string {
-  const [columns, key] = [shape.columns.map(({ name }) => name), shape.key.map(({ column }) => column)];
+  const columns = shape.columns.map(({ name }) => name);
+  const key = shape.key.map(({ column }) => column);
   const size = columns.map((column) => `ifnull(octet_length(${fieldOf(row, column)}), 0)`).join(" + ");
   // A row that is too large keeps its key and its small values, so that a photo does not hide the amount of a sale.
   const share = Math.floor(CAPTURED_ROW_BYTES_MAX / columns.length);

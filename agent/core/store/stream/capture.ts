@@ -87,7 +87,8 @@ export class Capture {
   followSchema<T>(timeMs: number, altered: string | null, change: () => T): T {
     if (!this.isOn) return change();
     const file = this.#file;
-    const [before, version] = [this.formats, file.readNumber("PRAGMA schema_version")];
+    const before = this.formats;
+    const version = file.readNumber("PRAGMA schema_version");
     const shape = altered === null ? null : this.#shapeOf(altered);
     if (altered !== null)
       this.#dropTriggers((name) => asciiLowerCase(name.replace(/^\S+ \S+ /, "")) === asciiLowerCase(altered));
@@ -110,7 +111,9 @@ export class Capture {
       const shape = this.#shapeOf(table);
       const { columns, dropped } = shape ? this.#track(shape, false) : { columns: [], dropped: [] };
       const reset: TableChange = {
-        ...{ op: "reset", columns, key: shape?.key.map(({ column }) => column) ?? [] },
+        op: "reset",
+        columns,
+        key: shape?.key.map(({ column }) => column) ?? [],
         ...(dropped.length > 0 && { dropped }),
         ...(shape?.references.length && { references: shape.references }),
         ...(shape && this.#isPublished(shape.name) && { published: true }),

@@ -45,7 +45,8 @@ export class DeviceMessages {
 
   /** Publishes messages that have passed `check`. Returns the limit for which the outbox has dropped older ones, or null. */
   publish(messages: readonly NewMessage[], account: Account | undefined, timeMs: number): Exceeded | null {
-    const [stream, name] = [this.#stream, account?.name ?? null];
+    const stream = this.#stream;
+    const name = account?.name ?? null;
     let exceeded: Exceeded | null = null;
     for (const message of messages) {
       stream.publish(message, name, timeMs);

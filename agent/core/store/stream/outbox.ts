@@ -66,7 +66,8 @@ export class Outbox {
    * is served first, so that one device's flood does not delay the alarms of other tokens.
    */
   forward(bytes: number, timeMs: number): void {
-    const [file, insert] = [this.#file, "INSERT INTO _trivet_stream (at, topic, payload)"];
+    const file = this.#file;
+    const insert = "INSERT INTO _trivet_stream (at, topic, payload)";
     for (const token of this.#dropped.accounts) {
       const count = this.#dropped.amountOf(token);
       file.run(`${insert} VALUES (?, ?, ?)`, [

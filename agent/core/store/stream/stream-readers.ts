@@ -113,7 +113,8 @@ export class StreamReaders {
   }
 
   #readRetained(wanted: readonly TopicRange[]): StreamReadResponse {
-    const [page, ranges] = [new ChangePage(RETAINED_PAGE), [] as number[]];
+    const page = new ChangePage(RETAINED_PAGE);
+    const ranges = [] as number[];
     for (const [nth, { from, to }] of wanted.entries()) {
       readMessages(
         this.#file,

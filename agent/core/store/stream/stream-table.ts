@@ -113,7 +113,8 @@ export class StreamTable {
 
   /** Records head office's position, which may also move back. It is null if the site sends nothing. */
   markSent(position: number | null): void {
-    const [before, after] = [this.#sent, position ?? NOTHING_UNSENT];
+    const before = this.#sent;
+    const after = position ?? NOTHING_UNSENT;
     const sql = `SELECT total(${SIZE}) FROM _trivet_stream WHERE id > ? AND id <= ? AND ${IS_OWN}`;
     const between = [Math.min(before, after), Math.min(Math.max(before, after), this.view.revision)];
     const unsentBytes =
@@ -158,7 +159,8 @@ export class StreamTable {
   /** Returns a page of the site's own messages after the id `after`, including those that are kept only for head office. */
   own(after: number): OwnRange & { readonly changes: readonly KvChange[] } {
     const from = Math.max(after, this.#firstRow - 1);
-    const [page, end] = [new ChangePage(OWN_PAGE), Math.min(from + OWN_IDS_MAX, this.view.revision)];
+    const page = new ChangePage(OWN_PAGE);
+    const end = Math.min(from + OWN_IDS_MAX, this.view.revision);
     readMessages(
       this.#file,
       `_trivet_stream WHERE id > ? AND id <= ? AND ${IS_OWN} ORDER BY id`,
@@ -189,7 +191,8 @@ export class StreamTable {
     confirmed: (timeMs: number) => number,
   ): StreamView {
     const { compactedRevision: first, revision: last, limitBytes } = view;
-    let [bytes, keptFrom] = [view.bytes, first];
+    let bytes = view.bytes;
+    let keptFrom = first;
     // A timestamp far in the future also counts as old. Otherwise one message written under a wrong clock would block trimming by age.
     const isSpent = (atMs: number, ms: number): boolean =>
       Math.abs(timeMs - atMs) > ms && keptFrom <= confirmed(timeMs);
@@ -212,14 +215,17 @@ export class StreamTable {
 
   /** Deletes up to `trimmedMax` bytes of the rows that `#trim` has kept, if head office has them by now, or if too much is unsent. */
   #trimKept(view: StreamView, trimmedMax: number): StreamView {
-    let [{ unsentBytes }, freed, last] = [view, 0, 0];
+    let { unsentBytes } = view;
+    let freed = 0;
+    let last = 0;
     const isDue = (id: number): boolean => id <= this.#sent || unsentBytes > view.limitBytes;
     if (this.#firstRow === view.compactedRevision || !isDue(this.#firstRow)) return view;
     this.#file.read(
       `SELECT id, ${SIZE} FROM _trivet_stream WHERE id < ? ORDER BY id`,
       [view.compactedRevision],
       (row) => {
-        const [id, size] = [Number(row.readColumn(0)), Number(row.readColumn(1))];
+        const id = Number(row.readColumn(0));
+        const size = Number(row.readColumn(1));
         if (!isDue(id)) return false;
         if (id > this.#sent) unsentBytes -= size;
         [freed, last] = [freed + size, id];

@@ -81,7 +81,8 @@ export class TableScans {
     const scan = this.#load(shape.name);
     if (scan === null) return null;
     const { isCheck, since } = scan;
-    const [checksums, buckets] = [new Checksums(scan.sums), new Set(scan.buckets)];
+    const checksums = new Checksums(scan.sums);
+    const buckets = new Set(scan.buckets);
     const columns = shape.columns.map(({ name }) => name);
     const append = (payload: string): void => this.#stream.append(topicOf(shape.name), payload, timeMs);
     const check = (payload: string): void => {

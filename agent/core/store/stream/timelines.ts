@@ -33,7 +33,8 @@ export function beginTimeline(
 export function splitTimeline(file: DatabaseFile, after: StreamPosition, seed: string): boolean {
   const all = readTimelines(file);
   const count = 1 + all.findIndex(({ id }) => id === after.timeline);
-  const [earlier, later] = [all.slice(0, count), all.slice(count)];
+  const earlier = all.slice(0, count);
+  const later = all.slice(count);
   if (count === 0 || after.id >= (later[0]?.after ?? Infinity)) return false;
   const added = follow(earlier, { after: after.id, ancestors: historyAt(earlier, after.id) }, seed);
   writeTimelines(file, [...earlier, added, ...later]);

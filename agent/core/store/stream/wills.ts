@@ -57,8 +57,14 @@ export class Wills {
 
   add(name: string, owner: number, { broker, connection, graceMs, message }: Will, account: Account): void {
     this.#run("INSERT INTO _trivet_wills VALUES (?, ?, ?, ?, ?, NULL, ?, ?, ?)", [
-      ...[name, owner, broker, connection, graceMs],
-      ...[account.name, account.share, NEW_MESSAGE.encode(message)],
+      name,
+      owner,
+      broker,
+      connection,
+      graceMs,
+      account.name,
+      account.share,
+      NEW_MESSAGE.encode(message),
     ]);
   }
 
@@ -68,7 +74,8 @@ export class Wills {
   }
 
   release({ name, broker, connection, afterMs }: Step<"release">, timeMs: number): void {
-    const [isHeld, holder] = ["name = ? AND broker = ? AND connection = ?", [name, broker, connection]];
+    const isHeld = "name = ? AND broker = ? AND connection = ?";
+    const holder = [name, broker, connection];
     if (afterMs === 0) this.#publish(isHeld, holder, timeMs);
     else if (afterMs === null) this.#run(`DELETE FROM _trivet_wills WHERE ${isHeld}`, holder);
     else

@@ -27,7 +27,8 @@ export class StallTimer {
     const { ms } = this;
     // `activity` makes system calls, so skip it until the worker has been silent for unusually long.
     if (ms < WRITE_WAIT_MS_MAX) return 0;
-    const [seen, nowMs] = [activity(), this.#clock.nowMs()];
+    const seen = activity();
+    const nowMs = this.#clock.nowMs();
     if (seen !== this.#activity.seen) this.#activity = { seen, sinceMs: nowMs };
     return Math.min(ms, nowMs - this.#activity.sinceMs);
   }

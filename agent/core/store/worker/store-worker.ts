@@ -247,7 +247,8 @@ class StoreWorker {
 
   /** Returns the fields that changed since the last report. `!==` suffices, because an unchanged value is still the same object. */
   #changedState(): Partial<StoreState> {
-    const [before, { state }] = [this.#reportedState, this.#machine];
+    const before = this.#reportedState;
+    const { state } = this.#machine;
     this.#reportedState = state;
     const hasChanged = ([key, value]: [string, unknown]): boolean =>
       value !== before?.[key as keyof StoreState];

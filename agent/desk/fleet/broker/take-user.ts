@@ -3,7 +3,8 @@ import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import { systemClock as clock } from "../../../platform/clock.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 
-const [WAIT_MS, RETRY_MS] = [60_000, 200];
+const WAIT_MS = 60_000;
+const RETRY_MS = 200;
 
 /**
  * A second login as the same broker user ends the first. This runs `act` with one of the `users` that no other command holds a lock on in

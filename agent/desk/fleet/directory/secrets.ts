@@ -26,7 +26,8 @@ export function sitePaths(
 export const FLEET_KEY = keyFlag("key", "fleet.key", "the key that signs the fleet's documents");
 export const GRANT_KEY = keyFlag("grant-key", "grant.key", "the key that signs grants and orders");
 /** The key of the person at this desk, and the file with that person's grant. */
-export const [OWN_KEY, OWN_GRANT] = [secretPath("operator.key"), secretPath("operator.grant")];
+export const OWN_KEY = secretPath("operator.key");
+export const OWN_GRANT = secretPath("operator.grant");
 
 /** Returns the flag for the key that signs software. Its name is `key` unless the command also takes the fleet's key. */
 export function artifactKeyFlag(name: "key" | "artifact-key" = "key"): KeyFlag {

@@ -39,7 +39,8 @@ import {
 export const PASSWORDS = `${SERVER}/mosquitto.passwd`;
 export const ACL = `${SERVER}/mosquitto.acl`;
 const BACKUPS = `${SERVER}/backups.json`;
-const [CA_KEY, TLS_CERTIFICATE] = [secretPath("ca.key"), `${SERVER}/tls.crt`];
+const CA_KEY = secretPath("ca.key");
+const TLS_CERTIFICATE = `${SERVER}/tls.crt`;
 export const COPY_SERVER = `If the server is another machine, copy ${SERVER}/ there again.`;
 /** The parameters of `mosquitto_passwd`. Mosquitto 2.0.11 accepts no other length of salt or hash. */
 const HASH = { iterations: 101, saltBytes: 12, bytes: 64 };
@@ -101,7 +102,8 @@ async function writeCertificates(
   before: { readonly old: ReturnType<typeof toAuthority>; readonly chain: string } | null,
 ): Promise<string> {
   const newKeys = () => generateKeyPairSync("ec", { namedCurve: "prime256v1" });
-  const [authority, server] = [toAuthority(fleet, newKeys()), newKeys()];
+  const authority = toAuthority(fleet, newKeys());
+  const server = newKeys();
   const own = { subject: authority.name, publicKey: authority.publicKey, use: "chain", ...ALWAYS } as const;
   const subject = { organization: fleet, commonName: "Trivet fleet server" };
   const leaf = signCertificate(

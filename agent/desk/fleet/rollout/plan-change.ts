@@ -37,8 +37,10 @@ export function planChange(
       [before, after].flatMap((documents) => [documents.fleet, documents.site]).flatMap(nodesIn),
     );
     const changesFor = (box: Pick<Place, "node" | "arch">): readonly PlannedChange[] => {
-      const [place, node] = [{ fleet, site, ...box }, box.node ?? box.arch ?? null];
-      const [now, then] = [flatten(before, place), flatten(after, place)];
+      const place = { fleet, site, ...box };
+      const node = box.node ?? box.arch ?? null;
+      const now = flatten(before, place);
+      const then = flatten(after, place);
       return [...new Set([...now.keys(), ...then.keys()])]
         .map((what) => ({ site, node, what, before: now.get(what), after: then.get(what) }))
         .filter((change) => JSON.stringify(change.before) !== JSON.stringify(change.after));

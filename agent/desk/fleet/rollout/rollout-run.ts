@@ -168,10 +168,8 @@ export class RolloutRun {
       if (online > 0 && sitesAt(sites, "excluded").length === online)
         throw stalled(`No site in the step "${step.label}" can show whether the change works`);
       const added = sites.filter(({ site }) => this.#firstStepOf(site) === step);
-      const [done, pending] = [
-        sitesAt(added, "good", "incomplete"),
-        sitesAt(added, "applying", "updating", "waiting", "silent"),
-      ];
+      const done = sitesAt(added, "good", "incomplete");
+      const pending = sitesAt(added, "applying", "updating", "waiting", "silent");
       const hasSpread = done.length >= SOAK_SHARE * (done.length + pending.length);
       if (hasSpread && !isUntried) soakEndMs = Math.min(soakEndMs, nowMs + soakMs);
       Object.assign(shown, { line, soakEndMs });
@@ -307,7 +305,8 @@ function stalled(why: string): TrivetError {
 }
 
 /** A rollout takes hours, so it must survive a broker restart. These values allow an outage of about an hour. */
-const [RETRY_MS, RETRIES_MAX] = [10_000, 360];
+const RETRY_MS = 10_000;
+const RETRIES_MAX = 360;
 /** A run ends when the broker has failed this often to confirm a step. Once is not enough, since one of its nodes may have died just then. */
 const PUBLISH_ATTEMPTS = 3;
 

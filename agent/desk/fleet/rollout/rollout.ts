@@ -205,7 +205,8 @@ function both(one: JsonObject, other: JsonObject): JsonObject {
   const common = Object.keys(one)
     .filter((name) => name in other)
     .map((name) => {
-      const [ours, theirs] = [[one[name]].flat(), [other[name]].flat()];
+      const ours = [one[name]].flat();
+      const theirs = [other[name]].flat();
       return [
         name,
         name === "share"
@@ -229,7 +230,8 @@ function patchFrom(before: JsonObject, after: JsonObject, isDeep: boolean): Json
   const changed = [...names].filter((name) => JSON.stringify(before[name]) !== JSON.stringify(after[name]));
   return Object.fromEntries(
     changed.map((name) => {
-      const [old, next] = [before[name], after[name]];
+      const old = before[name];
+      const next = after[name];
       if (next === undefined) return [name, null];
       return [name, isDeep && isJsonObject(old) && isJsonObject(next) ? patchFrom(old, next, true) : next];
     }),

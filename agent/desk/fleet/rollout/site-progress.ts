@@ -112,7 +112,8 @@ export function progressOf(
     (problem) => problem.severity === "critical" || standing?.includes(nameOf(problem)) === false,
   );
   if (harm) return { site, stage: "applying", reason: harm.text };
-  const [running, pending] = [find("an-update-is-running"), changes.find(isWait)];
+  const running = find("an-update-is-running");
+  const pending = changes.find(isWait);
   if (running) return { site, stage: "updating", reason: running.text };
   if (pending) return { site, stage: "waiting", reason: pending.text };
   if (state === "applying" && !all.some(({ id }) => id === "an-update-is-running"))

@@ -25,7 +25,8 @@ export async function measureUse(paths: readonly string[]): Promise<number> {
 }
 
 export function noRoom(neededBytes: number, roomBytes: number): TrivetError {
-  const [needed, room] = [Math.ceil(neededBytes / 1e6), Math.floor(Math.max(0, roomBytes) / 1e6)];
+  const needed = Math.ceil(neededBytes / 1e6);
+  const room = Math.floor(Math.max(0, roomBytes) / 1e6);
   const message = `the box's disk has no room for a copy of it, which needs ${needed} MB with any holes in its files, and can have ${room} MB. Free some space on the box`;
   return new TrivetError("no-backup-space", message);
 }

@@ -6,7 +6,8 @@ const ENTRIES_MAX = 1_000_000;
 /** A copy keeps each file's path in memory. So an entry counts once for each so many bytes of its path. */
 const ENTRY_BYTES = 256;
 /** These keep a walk clear of the end of the stack, and of the kernel's limit of 4,096 bytes for a whole path. */
-const [DEPTH_MAX, PATH_BYTES_MAX] = [128, 3_000];
+const DEPTH_MAX = 128;
+const PATH_BYTES_MAX = 3_000;
 
 /**
  * Counts the work of one walk through volumes, and ends the walk once that is too much. A pod can change its volume at any moment, so an

@@ -9,7 +9,8 @@ import { Tally } from "./tally.ts";
 const { O_CREAT, O_NOFOLLOW, O_NONBLOCK, O_RDONLY, O_RDWR, S_IFMT } = fs.constants;
 /** Linux's flag for a handle that only identifies a file. It neither blocks on a FIFO nor opens a device. Node does not export it. */
 const O_PATH = 0o10000000;
-const [PIECE_BYTES, BLOCK_BYTES] = [1024 * 1024, 4096];
+const PIECE_BYTES = 1024 * 1024;
+const BLOCK_BYTES = 4096;
 /** The copy uses synchronous calls, which are ten times faster for small files. It lets other requests run this often. */
 const TURN_MS = 20;
 /** A timestamp is coarse, and is set before the write that it stands for. So a file that has changed this recently is always compared. */
@@ -93,7 +94,8 @@ export class TreeCopy {
   }
 
   *#copyFile(from: string, to: string, stats: BigIntStats, pass: Pass): Generator<void> {
-    const [present, first] = [statOf(to), stats.nlink > 1 ? this.#linked.get(stats.ino) : undefined];
+    const present = statOf(to);
+    const first = stats.nlink > 1 ? this.#linked.get(stats.ino) : undefined;
     if (first !== undefined) {
       if (present?.ino === statOf(first)?.ino) return;
       this.#remove(to);
@@ -159,7 +161,8 @@ function findDifferences(one: Buffer, other: Buffer): readonly (readonly [number
   const runs: [number, number][] = [];
   if (one.equals(other)) return runs;
   for (let start = 0; start < one.length; start += BLOCK_BYTES) {
-    const [end, last] = [Math.min(start + BLOCK_BYTES, one.length), runs.at(-1)];
+    const end = Math.min(start + BLOCK_BYTES, one.length);
+    const last = runs.at(-1);
     if (one.compare(other, start, end, start, end) === 0) continue;
     if (last?.[1] === start) last[1] = end;
     else runs.push([start, end]);

@@ -104,7 +104,8 @@ async function stage(
   signal: AbortSignal,
 ) {
   const copies = names.map((name) => new TreeCopy(join(VOLUMES_DIRECTORY, name), join(STAGING, name)));
-  let [syncedMs, takenMs] = [0, 0];
+  let syncedMs = 0;
+  let takenMs = 0;
   const pass = async (checkPause?: () => void): Promise<void> => {
     const check = (): void => {
       signal.throwIfAborted();
@@ -130,7 +131,8 @@ export async function restoreVolume(
   staging: Staging,
   signal: AbortSignal,
 ): Promise<void> {
-  const [path, restored] = [join(VOLUMES_DIRECTORY, copy), join(RESTORING, "data", part.name)];
+  const path = join(VOLUMES_DIRECTORY, copy);
+  const restored = join(RESTORING, "data", part.name);
   if (existsSync(path)) return;
   await tidyAfterRestores();
   await mkdir(VOLUMES_DIRECTORY, { recursive: true });

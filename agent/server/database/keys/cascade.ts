@@ -48,7 +48,8 @@ export async function cascade(work: Work): Promise<boolean> {
 
 /** Returns the first moves, by target, as far as no two have a key in common. Their order then does not matter. */
 function takeIndependent(parent: string, moves: readonly Move[]): ReadonlyMap<string, Move> {
-  const [taken, keys] = [new Map<string, Move>(), new Set<string>()];
+  const taken = new Map<string, Move>();
+  const keys = new Set<string>();
   for (const move of moves.slice(0, PAGE_ROWS)) {
     const own = [move.target, ...(move.to ? [targetOf({ parent, unique: null }, move.to)] : [])];
     if (own.some((key) => keys.has(key))) break;
@@ -66,7 +67,8 @@ function follow(
   mayPassOn: boolean,
 ): StoredRow | null {
   if (isCurrent(row)) return null;
-  let [moved, before] = [row, 0];
+  let moved = row;
+  let before = 0;
   for (const link of source.relations.from(source.table)) {
     const move = moves.get(targetOf(link, shownIn(row, link.columns)));
     if (!move?.to || row.changed >= move.before) continue;

@@ -64,7 +64,9 @@ export async function takeReferrers(
     page,
   );
   return page.map(([, target, child, key, born]) => ({
-    ...{ target: `${target}`, child: `${child}`, place: [`${key}`, Number(born)] },
+    target: `${target}`,
+    child: `${child}`,
+    place: [`${key}`, Number(born)],
   }));
 }
 

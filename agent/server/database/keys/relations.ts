@@ -54,7 +54,8 @@ export class Relations<State extends Table = Table> {
   constructor(states: readonly State[]) {
     this.#byTable = new Map(states.map((state) => [state.table, state]));
     const byName = new Map(states.map((state) => [tableNameOf(state.table), state]));
-    const [seen, sorted] = [new Set<State>(), [] as State[]];
+    const seen = new Set<State>();
+    const sorted = [] as State[];
     const visit = (child: State): void => {
       if (seen.has(child)) return;
       seen.add(child);

@@ -84,7 +84,8 @@ export function checkUnique(
  */
 function substitute({ layout }: Source, key: readonly PlainValue[], number: bigint): Move["to"] {
   for (const [nth, column] of [...layout.key.entries()].reverse()) {
-    const [value, type] = [key[nth] ?? null, layout.types.get(column)];
+    const value = key[nth] ?? null;
+    const type = layout.types.get(column);
     if (value === null || layout.referring.has(column)) continue;
     if (type === "integer" || type === "real" || type === "numeric")
       return key.with(nth, `${NUMBERS_BELOW - number}`);

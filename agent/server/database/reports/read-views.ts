@@ -81,7 +81,9 @@ type Releases = Readonly<Record<"running" | "failing", Readonly<Record<string, n
 async function readSites(query: Transaction["query"], from: string) {
   const rows = await query(`SELECT site, health, state, problems, apps ${from} ORDER BY site`);
   return rows.map(([site, health, state, problems, apps]) => ({
-    ...{ site: `${site}`, health: `${health}`, state: `${state}` },
+    site: `${site}`,
+    health: `${health}`,
+    state: `${state}`,
     isOnline: !["no uplink", "never seen", "no collector"].includes(`${health}`),
     problems: problems === "[]" ? [] : v.parse(PROBLEMS, JSON.parse(`${problems}`)),
     apps: JSON.parse(`${apps}`) as Releases | null,
@@ -100,8 +102,10 @@ function viewApps(documents: FleetViewOptions["apps"], sites: Sites): readonly A
     const of = (releases: Releases["running"] = {}) =>
       (Object.hasOwn(releases, app) && releases[app]) || null;
     const standings = sites.map(({ site, isOnline, apps }) => ({
-      ...{ site, isOnline },
-      ...{ running: of(apps?.running), failing: of(apps?.failing) },
+      site,
+      isOnline,
+      running: of(apps?.running),
+      failing: of(apps?.failing),
     }));
     return viewApp(app, documents.get(app), standings);
   });
@@ -160,8 +164,11 @@ export async function readSiteView(
 
 function toLine([site, health, state, document, agent, problems]: Cells): SiteLine {
   return {
-    ...{ site: `${site}`, health: `${health}`, state: `${state}` },
-    ...{ document: document ? `${document}` : null, agent: agent ? `${agent}` : null },
+    site: `${site}`,
+    health: `${health}`,
+    state: `${state}`,
+    document: document ? `${document}` : null,
+    agent: agent ? `${agent}` : null,
     problems: v.parse(PROBLEMS, JSON.parse(`${problems}`)).map((problem) => atDesk(problem, `${site}`)),
   };
 }

@@ -42,14 +42,12 @@ export async function writeReports(
     const health = status.report === null && old !== null ? "no uplink" : status.health;
     if (report !== null) for (const news of describeNews(old, report)) events.push([site, news]);
     return [
-      ...[
-        site,
-        `${rankOf({ ...status, health })}`,
-        toJson(problems.map(toStored)),
-        now,
-        health,
-        status.state,
-      ],
+      site,
+      `${rankOf({ ...status, health })}`,
+      toJson(problems.map(toStored)),
+      now,
+      health,
+      status.state,
       ...[report?.seen.fleet, report?.agent, describeSoftware(report?.software ?? {}) || null].map(toText),
       report?.apps ? toJson({ running: report.apps, failing: report.failing ?? {} }) : null,
       report && toJson(report),

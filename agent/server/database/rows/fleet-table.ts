@@ -161,7 +161,8 @@ export class FleetTable {
     let count = 0;
     for (const column of columns) {
       if (!isMissing(column) || count >= countMax || this.#columns.size >= COLUMNS_MAX) continue;
-      const [added, type] = [columnNameOf(column.name), columnTypeOf(column.type)];
+      const added = columnNameOf(column.name);
+      const type = columnTypeOf(column.type);
       await addColumn(this.name, added, type);
       // The database may have used a more general type.
       this.#columns.set(added, VALUE_TYPES.find((each) => types[each] === types[type]) ?? type);
@@ -386,7 +387,8 @@ export class FleetTable {
   /** The site cannot correct a row that it no longer has. So for such a `former` row, only a value that another type would show counts. */
   reportMisfits({ layout, onMisfit }: Source, values: StoredRow["values"], row: "current" | "former"): void {
     for (const [name, value] of values) {
-      const [type, declared] = [this.#columns.get(name), layout.types.get(name)];
+      const type = this.#columns.get(name);
+      const declared = layout.types.get(name);
       if (type && row === "former" && isJunk(value, declared ?? type)) continue;
       if (!type || isMisfit(value, type, declared)) onMisfit(name);
     }

@@ -26,7 +26,8 @@ export async function fill(
   value: RowValue,
   job: Job,
 ): Promise<boolean> {
-  const [plain, type] = [toPlain(value), table.typeOf(column)];
+  const plain = toPlain(value);
+  const type = table.typeOf(column);
   if (!type || !holds(plain, type)) return false;
   await table.rewrite(job, "fill", source, IS_CURRENT, (row) => ({
     ...row,
@@ -180,8 +181,10 @@ export async function computeChecksums(
   { columns, buckets, since }: { columns: readonly string[]; buckets: readonly number[]; since: number },
 ): Promise<{ readonly rows: number; readonly sums: readonly number[]; readonly untouched: number }> {
   await table.flush();
-  const [checksums, names] = [new Checksums(), columns.map((name) => layout.columnOf(name))];
-  let [rows, untouched] = [0, 0];
+  const checksums = new Checksums();
+  const names = columns.map((name) => layout.columnOf(name));
+  let rows = 0;
+  let untouched = 0;
   for await (const page of table.pages(site, IS_CURRENT)) {
     for (const { key, changed, values } of page) {
       checksums.add(

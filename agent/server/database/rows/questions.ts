@@ -29,7 +29,8 @@ export function findDoubts(
   next: SiteSchema,
   { columnNames: existing, addedNames }: Pick<FleetTable, "columnNames" | "addedNames">,
 ): Redirects {
-  const [before, after] = [Layout.of(schema), Layout.of(next)];
+  const before = Layout.of(schema);
+  const after = Layout.of(next);
   const expected = schema.columns.length === 0 ? existing : [...before.types.keys()];
   const redirected = next.redirects.map(([from]) => columnNameOf(from));
   const lacking = expected.find(

@@ -44,8 +44,18 @@ export function toCells(row: RowVersion, columns: TypedColumns): Cells {
     return cell;
   });
   return [
-    ...[site, goneAt, purgedAt, toJson(odd), key, `${born}`, isExact ? "1" : "0", `${changed}`],
-    ...[events.length > 0 ? JSON.stringify(events) : null, toJson(shown), isDisplaced ? "1" : null, storedAt],
+    site,
+    goneAt,
+    purgedAt,
+    toJson(odd),
+    key,
+    `${born}`,
+    isExact ? "1" : "0",
+    `${changed}`,
+    events.length > 0 ? JSON.stringify(events) : null,
+    toJson(shown),
+    isDisplaced ? "1" : null,
+    storedAt,
     keyTypes,
     ...cells,
   ];
@@ -72,14 +82,15 @@ export function fromCells(cells: Cells, columns: TypedColumns): StoredRow {
   );
   const others = fromJson(odd);
   const stored: RowVersion = {
-    ...{
-      site: `${site}`,
-      key: `${key}`,
-      born: Number(born),
-      isExact: exact === "1",
-      changed: Number(changed),
-    },
-    ...{ goneAt, purgedAt, events: JSON.parse(`${events ?? "[]"}`), storedAt },
+    site: `${site}`,
+    key: `${key}`,
+    born: Number(born),
+    isExact: exact === "1",
+    changed: Number(changed),
+    goneAt,
+    purgedAt,
+    events: JSON.parse(`${events ?? "[]"}`),
+    storedAt,
     values: new Map([...typed.filter(([, value]) => value !== null), ...others]),
     shown: new Map(fromJson(shown)),
     isDisplaced: displaced === "1",

@@ -64,9 +64,20 @@ export function followEvents(row: StoredRow, history: readonly Span[], now: stri
 /** Returns a row that has no key and no values yet. */
 function createRow({ site, position }: Source, isExact: boolean): StoredRow {
   return {
-    ...{ site, key: "", born: position, isExact, changed: position, goneAt: null, purgedAt: null },
-    ...{ events: [], values: NOTHING, shown: NOTHING, isDisplaced: false },
-    ...{ isDeleted: false, storedAt: null, stored: null },
+    site,
+    key: "",
+    born: position,
+    isExact,
+    changed: position,
+    goneAt: null,
+    purgedAt: null,
+    events: [],
+    values: NOTHING,
+    shown: NOTHING,
+    isDisplaced: false,
+    isDeleted: false,
+    storedAt: null,
+    stored: null,
     keyTypes: null,
   };
 }

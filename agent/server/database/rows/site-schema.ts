@@ -48,7 +48,9 @@ const TYPE_LENGTH_MAX = 40;
 
 export function toSiteColumn({ name, type, id = name, replaces }: Column): SiteColumn {
   return {
-    ...{ name: tableNameOf(name), type: type.slice(0, TYPE_LENGTH_MAX), id: tableNameOf(id) },
+    name: tableNameOf(name),
+    type: type.slice(0, TYPE_LENGTH_MAX),
+    id: tableNameOf(id),
     ...(replaces !== undefined && { replaces: tableNameOf(replaces) }),
   };
 }
@@ -63,7 +65,9 @@ export function toSiteSchema(reset: Extract<TableChange, { op: "reset" }>): Site
     dropped: (reset.dropped ?? []).map(tableNameOf),
     key: idsOf(reset.key),
     references: (reset.references ?? []).slice(0, REFERENCES_MAX).map((each) => ({
-      ...{ columns: idsOf(each.columns), table: tableNameOf(each.table), to: namesOf(each.to) },
+      columns: idsOf(each.columns),
+      table: tableNameOf(each.table),
+      to: namesOf(each.to),
       ...(each.collations && { collations: each.collations.slice(0, KEY_COLUMNS_MAX) }),
     })),
     isPublished: reset.published === true,

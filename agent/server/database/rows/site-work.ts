@@ -197,7 +197,8 @@ export class SiteWork {
   async adopt(state: TableState, table: FleetTable, schema: SiteSchema, job: Job): Promise<void> {
     const { stream } = this;
     const next = this.#redirect(state, table, schema);
-    const [before, after] = [Layout.of(state.schema), Layout.of(next)];
+    const before = Layout.of(state.schema);
+    const after = Layout.of(next);
     state.doubts = findDoubts(state, next, table);
     const { created } = stream;
     const room = Math.max(CROWDED.columns - table.columnNames.length, CROWDED.createdMax - created.columns);

@@ -190,7 +190,8 @@ export class TableWriter {
     const schema = withFormerReferences(toSiteSchema(reset), state.schema);
     if (exists) await work.adopt(state, table, withAddedAt(schema, state.schema, source.position), job);
     if (job.isInterrupted) return;
-    const [before, after] = [source.layout, Layout.of(state.schema)];
+    const before = source.layout;
+    const after = Layout.of(state.schema);
     state.hasNewKey ||= before.key.length > 0 && `${before.key}` !== `${after.key}`;
     Object.assign(state, {
       isStale: false,

@@ -92,7 +92,8 @@ export class AppController {
 
   async #tend(name: string): Promise<void> {
     const { objects, access, client, random } = this.#options;
-    const [known, admin] = [this.#apps.find((each) => each.name === name), client()];
+    const known = this.#apps.find((each) => each.name === name);
+    const admin = client();
     if (known === undefined || admin === null) return;
     const mark = await findRestoreMark(objects, known.entry.namespace);
     // The mirrored state may be stale, as after another box has run the controllers.
@@ -154,7 +155,11 @@ export class AppController {
   async #remove({ name, state, wanted }: SiteApp, cluster: AppObjects): Promise<void> {
     for (const path of state.objects) await cluster.prune(path);
     await changeState(this.#options.objects, name, () => ({
-      ...{ good: null, trouble: null, begun: null, objects: [], volumes: [] },
+      good: null,
+      trouble: null,
+      begun: null,
+      objects: [],
+      volumes: [],
       ...(wanted === null && { failure: null, incident: null, wait: null }),
     }));
   }
@@ -167,7 +172,8 @@ export class AppController {
       const { objects } = this.#render(app, good) ?? {};
       if (objects === undefined) return;
       await changeState(this.#options.objects, name, () => ({ hooks: nameUpgradeHooks(objects) }));
-      const [isBoxDown, disturbedMs] = [() => boxesDown().length > 0, () => this.#disturbance.atMs];
+      const isBoxDown = () => boxesDown().length > 0;
+      const disturbedMs = () => this.#disturbance.atMs;
       const watchdog = new Watchdog({ clock, entry, cluster, objects, isBoxDown, disturbedMs });
       this.#watchdogs.set(name, { input, watchdog });
       admin.signal.addEventListener("abort", () => this.#watchdogs.delete(name), { once: true });
@@ -184,7 +190,12 @@ export class AppController {
     return (
       rendered &&
       new Installation({
-        ...{ scope, clock, entry, cluster, revision, ...rendered },
+        scope,
+        clock,
+        entry,
+        cluster,
+        revision,
+        ...rendered,
         change: (change) => changeState(objects, name, change),
         isWanted: () =>
           client() !== null &&

@@ -108,8 +108,10 @@ export class AppObjects {
 
   /** Creates or updates the object, and resolves with it. Rejects with `release-failed` if it is another app's, and as `KubeClient` does. */
   async apply(placed: Placed, isDryRun = false): Promise<Live> {
-    const [{ app, access }, { client }] = [this.#options, this];
-    const [{ collection, path }, object] = [placed, withStrategy(placed.object)];
+    const { app, access } = this.#options;
+    const { client } = this;
+    const { collection, path } = placed;
+    const object = withStrategy(placed.object);
     const present = await this.get(placed);
     const owner = present?.metadata.labels?.[APP_LABEL];
     if (owner !== undefined && owner !== app)

@@ -68,8 +68,17 @@ export interface SiteApp {
 export type StateStore = Pick<ObjectsService, "get" | "write">;
 
 const EMPTY: AppState = {
-  ...{ good: null, readyMs: 0, trouble: null, failure: null, wait: null, obstacle: null, begun: null },
-  ...{ incident: null, objects: [], volumes: [], salt: "" },
+  good: null,
+  readyMs: 0,
+  trouble: null,
+  failure: null,
+  wait: null,
+  obstacle: null,
+  begun: null,
+  incident: null,
+  objects: [],
+  volumes: [],
+  salt: "",
   hooks: [],
   restored: 0,
   unmigrated: null,

@@ -10,13 +10,16 @@ type Summary = Pick<
 /** Says how far the site has got with an app. `obstacle` is why a box cannot fetch the wanted release, or null. */
 export function summarize({ wanted, state }: SiteApp, obstacle: string | null): Summary {
   const { good, trouble, failure, wait, objects, incident } = state;
-  const [running, failing] = [good?.release.number ?? null, findFailing(state)];
+  const running = good?.release.number ?? null;
+  const failing = findFailing(state);
   const lastFailure = incident && {
-    ...{ atMs: incident.atMs, release: incident.release },
+    atMs: incident.atMs,
+    release: incident.release,
     reason: incident.reason.slice(0, REASON_LENGTH_MAX),
   };
   const numbers = {
-    ...{ wanted: wanted?.release.number ?? null, running },
+    wanted: wanted?.release.number ?? null,
+    running,
     ...(failing && { failing }),
     ...(lastFailure && { lastFailure }),
   };

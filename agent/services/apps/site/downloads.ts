@@ -26,10 +26,12 @@ import { TIMEOUT_MS } from "./app-state.ts";
 
 /** Each release that the site needs is one object of this kind, named by its hash. */
 export const RELEASE_KIND = "app-release";
-const [BUSY_MS, IDLE_MS] = [1_000, 30_000];
+const BUSY_MS = 1_000;
+const IDLE_MS = 30_000;
 const RETRY_MS = { min: 5_000, max: 600_000 };
 /** A presence message has a maximum size. A box that does not hear of another's file downloads it too. */
-const [FILES_MAX, FAULTS_MAX] = [40, 5];
+const FILES_MAX = 40;
+const FAULTS_MAX = 5;
 
 /** What a box announces about its apps. Releases are named by `shortHash`. */
 export interface NodeApps {

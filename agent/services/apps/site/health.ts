@@ -4,7 +4,9 @@ import type { KubeClient, KubeObject } from "../../kubernetes/node/kube-client.t
 
 /** Judges an app's objects by what Kubernetes says about them and their pods. */
 
-const [EVENTS_MAX, LOG_LINES_MAX, LINE_LENGTH_MAX] = [6, 20, 300];
+const EVENTS_MAX = 6;
+const LOG_LINES_MAX = 20;
+const LINE_LENGTH_MAX = 300;
 
 interface Condition {
   readonly type: string;

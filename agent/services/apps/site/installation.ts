@@ -86,7 +86,8 @@ export class Installation {
     const run = hashOf(revision, salt);
     const placedHooks = (when: "pre" | "post") =>
       placedHooksFor(isUpgrade ? all : [], `${when}-${good ? "upgrade" : "install"}`);
-    const [before, after] = [placedHooks("pre"), placedHooks("post")];
+    const before = placedHooks("pre");
+    const after = placedHooks("post");
     await this.#apply(all.slice(0, secrets.length), timeoutMs);
     await this.#runHooks(before, 0, begun?.hooks ?? 0, run);
     await this.#apply(
@@ -99,7 +100,11 @@ export class Installation {
     await this.#runHooks(after, before.length, begun?.hooks ?? 0, run);
     await this.#prune(all);
     await change((state) => ({
-      ...{ good: revision, readyMs: clock.wallMs(), trouble: null, failure: null, begun: null },
+      good: revision,
+      readyMs: clock.wallMs(),
+      trouble: null,
+      failure: null,
+      begun: null,
       hooks: nameUpgradeHooks(objects),
       unmigrated: isUpgrade ? null : state.unmigrated,
       volumes: isRetry ? [] : lasting.flatMap(claimsFor).filter((path) => state.volumes.includes(path)),

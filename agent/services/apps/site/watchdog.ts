@@ -68,7 +68,9 @@ export class Watchdog {
    */
   async #findIncident(state: AppState, trouble: Trouble | null): Promise<AppState["incident"]> {
     const { clock, cluster } = this.#options;
-    const [{ incident }, release, nowMs] = [state, state.good?.release.number ?? 0, clock.wallMs()];
+    const { incident } = state;
+    const release = state.good?.release.number ?? 0;
+    const nowMs = clock.wallMs();
     const found = trouble ?? this.#crash;
     if (found === null) return incident;
     const isKnown = incident?.release === release && incident.reason === found.reason;

@@ -27,7 +27,8 @@ export async function transact(
   statements: readonly Step[],
 ): Promise<readonly (readonly SqlValue[])[]> {
   const results = await service.execute(statements, { transaction: true, timeoutMs: TIMEOUT_MS });
-  const [last, { fault, probed } = {}] = [results.at(-1), statements[results.length - 1]];
+  const last = results.at(-1);
+  const { fault, probed } = statements[results.length - 1] ?? {};
   if (last?.kind !== "error") return last?.kind === "rows" ? last.values : [];
   if (last.code === "unexpected-changes")
     throw fault ? releaseFailed(fault) : new TrivetError("conflict", "the database has changed meanwhile");

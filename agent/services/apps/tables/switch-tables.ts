@@ -73,14 +73,13 @@ export async function switchTables(
 function update(plan: Plan, list: List, isRebuilt: boolean): readonly Step[] {
   const { name, copy, found } = plan;
   const table = quoteName(name);
-  const [columns, key] = [list.columns.map((column) => quoteName(column.name)), list.key.map(quoteName)];
+  const columns = list.columns.map((column) => quoteName(column.name));
+  const key = list.key.map(quoteName);
   const isInCopy = (compared: readonly string[]) =>
     `EXISTS (SELECT 1 FROM ${copy.name} AS _new WHERE (${compared.map((each) => `_new.${each}`)}) IS (${compared.map((each) => `${table}.${each}`)}))`;
   const others = columns.filter((column) => !key.includes(column));
-  const [own, next] = [
-    [...others, REMOVED_AT],
-    [...others.map((each) => `excluded.${each}`), "NULL"],
-  ];
+  const own = [...others, REMOVED_AT];
+  const next = [...others.map((each) => `excluded.${each}`), "NULL"];
   const isRight = `(SELECT count(*) = ${list.rows} AND total(NOT ${isInCopy(columns)}) = 0 FROM ${table} WHERE ${REMOVED_AT} IS NULL)`;
   const addAll = (statements: readonly string[]) =>
     isRebuilt ? statements.map((sql) => ({ sql, parameters: [] })) : [];

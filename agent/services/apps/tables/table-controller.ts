@@ -143,8 +143,12 @@ export class TableController {
   async #remove(app: SiteApp): Promise<void> {
     await this.#bring(app, ownedBy(app, []));
     await changeState(this.#options.objects, app.name, () => ({
-      ...{ good: null, begun: null, trouble: null },
-      ...{ failure: null, incident: null, wait: null },
+      good: null,
+      begun: null,
+      trouble: null,
+      failure: null,
+      incident: null,
+      wait: null,
     }));
   }
 

@@ -95,7 +95,7 @@ export class TableCopy {
   async #findPatches({ full, patch: newest }: List, fetch: Fetch): Promise<readonly Stage[]> {
     const steps: Stage[] = [];
     if (this.#state === "" || this.#linesDone(full.sha256) > 0) return [];
-    for (let [patch, to, bytesLeft] = [newest, full.sha256, full.bytes]; patch !== null;) {
+    for (let patch = newest, to = full.sha256, bytesLeft = full.bytes; patch !== null;) {
       bytesLeft -= patch.bytes;
       if (bytesLeft <= 0 || steps.length === PATCHES_MAX) break;
       const bytes = await fetch(patch);
@@ -110,7 +110,9 @@ export class TableCopy {
   async #apply(list: List, { sha256, bytes, to }: Stage): Promise<void> {
     const done = this.#linesDone(sha256);
     if (done === 0 && sha256 === list.full.sha256) await this.#write(`${sha256} 0`, this.#recreate(list));
-    let [batch, length, nth]: [string[], number, number] = [[], 0, 0];
+    let batch: string[] = [];
+    let length = 0;
+    let nth = 0;
     for await (const line of unpackRows(bytes)) {
       if (++nth <= done) continue;
       batch.push(line);

@@ -196,14 +196,13 @@ export class Restore {
   async #download(backup: Backup, file: string, signal: AbortSignal): Promise<string> {
     const bytes = bytesMaxOf(backup, file);
     const { scratch, store, scope } = this.#options;
-    const [path, directory] = [await scratch.nextPath(), await scratch.nextPath()];
+    const path = await scratch.nextPath();
+    const directory = await scratch.nextPath();
     this.#scratchPaths.push(path, directory);
     // A restore that hangs would replace the data hours later, when nobody expects it any more.
-    const [access, stall, timeout] = [
-      store.accessTo(backup.repository),
-      new AbortController(),
-      scope.timeout(),
-    ];
+    const access = store.accessTo(backup.repository);
+    const stall = new AbortController();
+    const timeout = scope.timeout();
     const giveUp = () =>
       stall.abort(new TrivetError("backup-failed", "The download has stalled. Nothing was changed."));
     const noteProgress = () =>

@@ -48,7 +48,8 @@ export function parseRestoreRequest(
   parameters: RouteParameters,
   namespaceOf: (app: string) => string | null,
 ): RestoreRequest {
-  const [untilMs, app] = [parseBackupTime(parameters.text("time") ?? ""), parameters.text("app")];
+  const untilMs = parseBackupTime(parameters.text("time") ?? "");
+  const app = parameters.text("app");
   const parts = app === undefined ? PARTS.get(parameters.text("only") ?? "sql") : (["volumes"] as const);
   if (untilMs === null) throw new TrivetError("bad-parameter", "`time` must be like 2027-01-04T03:00:12Z.");
   if (parts === undefined) throw new TrivetError("bad-parameter", "`only` must be sql, etcd or all.");

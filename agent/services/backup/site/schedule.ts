@@ -121,7 +121,10 @@ export class Schedule {
   /** Makes a backup, and records the outcome. Resolves with the reason of a failure, or with null. */
   async #attempt(source: BackupSource, signal: AbortSignal): Promise<string | null> {
     const { repository, ledger, clusterId, resticPath: directory, scope, clock, logger } = this.#options;
-    const [open, cluster, { request }, startMs] = [repository(), clusterId(), ledger, clock.nowMs()];
+    const open = repository();
+    const cluster = clusterId();
+    const { request } = ledger;
+    const startMs = clock.nowMs();
     if (open === null || cluster === null) return null;
     const { label: of } = source;
     let outcome: Pick<PartRecord, "failure"> & Partial<PartRecord>;
@@ -192,7 +195,9 @@ export class Schedule {
 
   #findProblem(source: BackupSource): Problem | null {
     const nowMs = this.#options.clock.wallMs();
-    const [{ label }, records, takenMs] = [source, this.recordsOf(source), this.takenMsOf(source)];
+    const { label } = source;
+    const records = this.recordsOf(source);
+    const takenMs = this.takenMsOf(source);
     const intervalMs = this.#intervalMsOf(source);
     const lacking = records.filter((record) => !record?.takenMs);
     const sinceMs = Math.min(...lacking.map((each) => each?.sinceMs ?? this.#unrecorded.get(label) ?? nowMs));

@@ -386,7 +386,8 @@ export class KubernetesBox implements Service {
     reconciler.ensure("scan for image archives", null, () => hostNetwork.readArchives(), READ_MS);
     reconciler.ensure("read the version of Kubernetes", null, () => this.#readVersion());
     reconciler.ensure("look for a restore", null, () => this.#countRestores(), READ_MS);
-    const [roster, clusterId] = [this.#roster, this.#options.clusterId()];
+    const roster = this.#roster;
+    const clusterId = this.#options.clusterId();
     let hasControllers = this.#state.hasControllers;
     // A box that is down may have been a thief's, so its word does not count.
     const running = this.#options.bus
@@ -446,7 +447,8 @@ export class KubernetesBox implements Service {
 
   #logControllers(): void {
     const [holder, ...more] = [...this.#states].filter(([, { hasControllers }]) => hasControllers);
-    const [from, to] = [this.#controllersBox, holder && this.#roster?.boxes[holder[0]]?.name];
+    const from = this.#controllersBox;
+    const to = holder && this.#roster?.boxes[holder[0]]?.name;
     if (to === undefined || to === from || more.length > 0) return;
     if (from !== null)
       this.#options.logger.log("info", "The Kubernetes controllers have moved.", { from, to });
@@ -570,7 +572,8 @@ export class KubernetesBox implements Service {
         id === nodeId ||
         (this.#members.all?.has(id) ?? true) ||
         status.members.some((each) => each.nodeId === id);
-      const [serving, { takeovers }] = [servingBoxes(this.#states), failover];
+      const serving = servingBoxes(this.#states);
+      const { takeovers } = failover;
       reconcileCluster({ ...this.#options, local, roster, spec, addons, serving, isMember, takeovers });
       local.storage.reclaim([...this.#states.keys()], Object.keys(roster.boxes));
     }

@@ -400,7 +400,8 @@ class ProgramHealth {
   /** Returns one problem for each program that keeps restarting, or has been down since `beforeMs` or earlier. */
   problems(beforeMs: number): readonly Problem[] {
     return PROGRAMS.flatMap((name) => {
-      const [error, down] = [this.#crashLoops.errorOf(name), this.#results.get(name)];
+      const error = this.#crashLoops.errorOf(name);
+      const down = this.#results.get(name);
       const remedy = `See: journalctl -u trivet-kube@${name}`;
       if (error !== null && (down || this.#crashLoops.has(name)))
         return [unhealthy(`${name} keeps restarting. Its last error: ${error}`, remedy)];

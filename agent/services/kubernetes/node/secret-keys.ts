@@ -119,7 +119,8 @@ export class SecretKeys {
         throw new TrivetError("conflict", "The cluster key is changing. Try again.");
       const stored = new Map(roster.secretKeys.map((each) => [each.id, each]));
       for (const key of keysFor(roster)) {
-        const [id, salt] = [secretKeyId(key), randomBytes(SALT_BYTES)];
+        const id = secretKeyId(key);
+        const salt = randomBytes(SALT_BYTES);
         const encrypted = new Encryptor()
           .encrypt(wrappingKey(secret, salt), salt, Buffer.from(key, "hex"))
           .toString("base64");

@@ -58,9 +58,13 @@ t.test("SimTransport handles a duplicated request once per process", async (t) =
   const start = (): { readonly transport: SimTransport; readonly asked: string[] } => {
     const asked: string[] = [];
     const transport = new SimTransport({
-      ...{ epoch: 1, nodeIds: ["a", "b"], clock: new ManualClock() },
+      epoch: 1,
+      nodeIds: ["a", "b"],
+      clock: new ManualClock(),
       epochOf: () => 1,
-      ...{ send: () => undefined, peers: () => new Map(), isAlive: () => true },
+      send: () => undefined,
+      peers: () => new Map(),
+      isAlive: () => true,
       refusals: NONE,
       onProgramError: (error) => t.fail("no handler has a bug", { error }),
     });

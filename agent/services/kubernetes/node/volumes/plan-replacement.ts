@@ -12,7 +12,8 @@ import { findLastBackup, type Item, type Replacement, usersOf } from "./replacem
 
 /** Step 2 of a `Replacement`. The functions here reject with a clause that says what the replacement is waiting for. */
 
-const [SCHEDULE_MS, POLL_MS] = [20_000, 250];
+const SCHEDULE_MS = 20_000;
+const POLL_MS = 250;
 
 /** Returns the items with a source for each. */
 export async function pickBackups(
@@ -113,7 +114,9 @@ export function standInFor(pod: Pod | undefined, nodeIds: readonly string[]): ob
     namespaceSelector,
     namespaces,
   }: Record<string, unknown>) => ({
-    ...{ labelSelector, topologyKey, namespaceSelector },
+    labelSelector,
+    topologyKey,
+    namespaceSelector,
     namespaces: namespaces ?? (namespaceSelector ? [] : [pod?.metadata.namespace]),
   });
   const ofPods = (rules: Record<string, readonly Record<string, unknown>[]> = {}) => ({
@@ -132,7 +135,9 @@ export function standInFor(pod: Pod | undefined, nodeIds: readonly string[]): ob
   }));
   return {
     containers: containers.map(({ resources, ports }: Record<string, object | undefined>, nth: number) => ({
-      ...{ name: `pause-${nth}`, image: PAUSE_IMAGE, ports },
+      name: `pause-${nth}`,
+      image: PAUSE_IMAGE,
+      ports,
       resources: { ...resources, claims: undefined },
     })),
     affinity: {
@@ -140,13 +145,11 @@ export function standInFor(pod: Pod | undefined, nodeIds: readonly string[]): ob
       podAffinity: ofPods(affinity.podAffinity),
       podAntiAffinity: ofPods(affinity.podAntiAffinity),
     },
-    ...{
-      nodeSelector,
-      tolerations,
-      restartPolicy: "Never",
-      activeDeadlineSeconds: 1,
-      automountServiceAccountToken: false,
-    },
+    nodeSelector,
+    tolerations,
+    restartPolicy: "Never",
+    activeDeadlineSeconds: 1,
+    automountServiceAccountToken: false,
   };
 }
 

@@ -30,7 +30,8 @@ const REPLACEMENTS_MAX = 1_000;
 const REPEAT_MS = 10_000;
 /** A failed download starts again from the beginning, on a link that is paid for by the byte. */
 const DOWNLOAD_RETRY_MS_MAX = 3_600_000;
-const [MIRROR_MS, MIRROR_POLL_MS] = [10_000, 20];
+const MIRROR_MS = 10_000;
+const MIRROR_POLL_MS = 20;
 const OBSTACLE_LENGTH_MAX = 400;
 
 export interface ReplacementsOptions extends LoopContext {
@@ -230,7 +231,8 @@ export class Replacements {
       const cause = lost[0] && this.#causeOf(lost[0], round);
       // If one of a pod's volumes must wait for its box, moving the others would only lose data.
       if (!cause || this.#covering(group) || (cause === "outage" && lost.length < group.length)) continue;
-      const [name = "", items] = [group[0]?.name, lost.map((volume) => this.#itemFor(volume, null))];
+      const name = group[0]?.name ?? "";
+      const items = lost.map((volume) => this.#itemFor(volume, null));
       await changeReplacement(
         objects,
         name,
@@ -258,13 +260,16 @@ export class Replacements {
       { ...this.#options, ...round, rooms: roomsOf(round) },
     );
     await this.#change(replacement, (now) => ({
-      ...{ ...now, nodeId, obstacle: null },
+      ...now,
+      nodeId,
+      obstacle: null,
       items: items.map((item, nth) => ({ ...now.items[nth], to: item.to, source: item.source }) as Item),
     }));
   }
 
   async #run(replacement: Replacement, { client, roster }: Round): Promise<void> {
-    const [plan, run] = [planOf(replacement), new AbortController()];
+    const plan = planOf(replacement);
+    const run = new AbortController();
     const signal = AbortSignal.any([run.signal, client.signal]);
     this.#running.set(plan, run);
     await runReplacement(replacement, {

@@ -91,7 +91,8 @@ async function makeCopy({ to: copy, source }: Item, { store, signal }: Run): Pro
   if (source?.kind === "empty") await callHost("create-volume", copy);
   else if (source?.kind === "backup") {
     if (store === null) throw waiting("the site has no place for backups");
-    const [{ id: snapshot, part }, access] = [source, store.accessTo(source.repository)];
+    const { id: snapshot, part } = source;
+    const access = store.accessTo(source.repository);
     const deadline = AbortSignal.timeout(
       Math.min(DOWNLOAD_MS + Math.ceil((2_000 * part.bytes) / (access.bytesPerS ?? Infinity)), 2 ** 31 - 1),
     );

@@ -45,7 +45,8 @@ import {
 const LIST_MS = 300_000;
 const RESTART_BACKUP_MS = 300_000;
 /** A box's presence has a maximum size, and is sent again whenever it changes. */
-const [SET_ASIDE_MAX, ROOM_STEP_BYTES] = [8, 64 * 2 ** 20];
+const SET_ASIDE_MAX = 8;
+const ROOM_STEP_BYTES = 64 * 2 ** 20;
 
 interface VolumesOptions extends ReplacementsOptions {
   readonly bus: Pick<Bus, "request" | "handle">;
@@ -268,7 +269,8 @@ export class Volumes implements BackedUpVolumes {
 
   /** Puts a copy that is set aside back into use. For the copy that is in use, it cancels a replacement. */
   async use(copy: string): Promise<void> {
-    const [nodeId, volumes] = [this.#findSetAside(copy), await this.#replacements.readVolumes(this.#client)];
+    const nodeId = this.#findSetAside(copy);
+    const volumes = await this.#replacements.readVolumes(this.#client);
     const present = volumes.find((volume) => volume.copy === copy);
     if (nodeId === undefined && present) return this.#replacements.cancel(present);
     if (nodeId === undefined) throw notFound(`copy ${copy} on a reachable box`);
