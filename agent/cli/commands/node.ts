@@ -1,5 +1,6 @@
 import { describeBytes } from "../../core/placement/score.ts";
 import { type NodeSummary, partOf } from "../../core/status/node-summaries.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { alignedRight, drawTable } from "../../platform/text/text-table.ts";
 import type { RunningAgent } from "../../services/maintenance.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
@@ -201,7 +202,7 @@ const remove: Command = {
     const advice = isStolen
       ? `${await followNewKey(args)}${describeTokens(response)}\n${IF_STOLEN}`
       : `\n${IF_KEPT}`;
-    const { id, name } = Object(response["removed"]);
+    const { id, name } = fieldsOf(response["removed"]);
     const removed = `${name || node} (${String(id).slice(0, 8)})`;
     const text = `Removed ${removed} from the cluster. If it comes back, the others ignore it.${advice}`;
     printResult(args, response, withWarning(text, response));

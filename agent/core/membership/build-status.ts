@@ -1,3 +1,4 @@
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import type { Peer } from "../bus/mesh/peer-table.ts";
 import type { LinkStatus } from "../bus/open-broker-client.ts";
 import { describeTime } from "../placement/plan/explain.ts";
@@ -190,7 +191,7 @@ function findUnreachable(input: StatusInput, members: readonly MemberStatus[]): 
 
 /** Finds the voters that the leader measures as much slower than the others. */
 function findSlow(input: StatusInput, members: readonly MemberStatus[]): readonly Problem[] {
-  const announced = Object(announcedByLeader(input.replica, input.peers, "slow"));
+  const announced = fieldsOf(announcedByLeader(input.replica, input.peers, "slow"));
   return members.flatMap((member) => {
     const cause = member.replication?.slow ?? announced[member.memberId];
     const name = nameOf(member);

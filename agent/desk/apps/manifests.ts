@@ -1,6 +1,7 @@
 import * as v from "valibot";
 import { UsageError } from "../../cli/command.ts";
 import { object, parse, record, text } from "../../core/config/schema.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import type { Manifest } from "../../protocol/apps/manifest.ts";
 import { isSecret } from "../../protocol/apps/placeholders.ts";
 import { MANIFEST } from "../../protocol/apps/release.ts";
@@ -30,8 +31,8 @@ export function parseManifests(path: string, yaml: string): readonly Manifest[] 
 
 /** Unpacks a list, such as a `List` or a `ConfigMapList`. The items of a typed list may lack their own kind. */
 function unpack(found: unknown): readonly unknown[] {
-  const { apiVersion, kind, items } = Object(found);
-  if (!/List$/.test(kind) || !Array.isArray(items)) return [found];
+  const { apiVersion, kind, items } = fieldsOf(found);
+  if (typeof kind !== "string" || !kind.endsWith("List") || !Array.isArray(items)) return [found];
   return items.flatMap((item) => unpack({ apiVersion, kind: kind.replace(/List$/, ""), ...item }));
 }
 

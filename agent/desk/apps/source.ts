@@ -10,6 +10,7 @@ import {
   UsageError,
 } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { eventsOf } from "../../protocol/apps/hooks.ts";
 import type { Manifest } from "../../protocol/apps/manifest.ts";
@@ -78,9 +79,9 @@ export async function readSource(args: ParsedArguments): Promise<Source> {
     throw new UsageError(`${first} is a whole app, so it cannot be combined with ${paths[1]}`);
   if (isChart) {
     const shown = await runTool("helm", "show", "chart", resolve(first));
-    const chart = Object(parseYamlFile(first, shown, { schema: KUBECTL_SCHEMA })[0]);
+    const { name, version } = fieldsOf(parseYamlFile(first, shown, { schema: KUBECTL_SCHEMA })[0]);
     const render: Source["render"] = (app, namespace) => renderChart(resolve(first), app, namespace, args);
-    return { ...common, name: chart.name, description: `${chart.name} ${chart.version}`, render };
+    return { ...common, name: `${name}`, description: `${name} ${version}`, render };
   }
   refuseFlags(args, HELM_FLAGS, "anything but a Helm chart");
   if (isKustomization)
@@ -148,12 +149,12 @@ export async function runTool(program: string, ...words: readonly string[]): Pro
   try {
     return (await promisify(execFile)(program, words, { maxBuffer: OUTPUT_MIB_MAX * 2 ** 20 })).stdout;
   } catch (error) {
-    const { code, stderr } = Object(error);
+    const { code, stderr } = fieldsOf(error);
     if (code === "ENOENT")
       throw new UsageError(`This needs the program ${program}. Install it, and put it on your PATH`);
     if (code === "ERR_CHILD_PROCESS_STDIO_MAXBUFFER")
       throw new UsageError(`The output of ${program} exceeds the limit of ${OUTPUT_MIB_MAX} MiB`);
-    const [, quoted] = /level=fatal msg="(.*)"/.exec(stderr) ?? [];
+    const [, quoted] = /level=fatal msg="(.*)"/.exec(`${stderr}`) ?? [];
     throw new UsageError(
       `${program} has failed: ${quoted?.replaceAll('\\"', '"') ?? (`${stderr}`.trim() || messageOf(error))}`,
     );

@@ -4,6 +4,7 @@ import { stat } from "node:fs/promises";
 import { basename } from "node:path";
 import { isDeepStrictEqual } from "node:util";
 import { type FlagSpec, type ParsedArguments, parseChoice, UsageError } from "../../cli/command.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import {
   type Artifact,
@@ -131,7 +132,7 @@ export async function buildFromFiles(
     const artifact = await buildArtifact(description, files);
     await writeArtifact(path, key === null ? artifact : signed(artifact, key));
   } catch (error) {
-    const { code, path: missing } = Object(error);
+    const { code, path: missing } = fieldsOf(error);
     throw code === "ENOENT"
       ? new UsageError(`Cannot build ${path}: ${missing}, or its directory, does not exist`)
       : error;

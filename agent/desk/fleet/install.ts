@@ -12,6 +12,7 @@ import {
 } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { isWebUrl, optionalTimeWindow } from "../../core/config/setting-kind.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { hashFile } from "../../protocol/artifacts/artifact.ts";
 import {
@@ -294,10 +295,10 @@ export async function publishFirst(broker: FleetBroker, key: KeyObject): Promise
 export async function updateDocumentFile(before: FleetDocument, after: FleetDocument): Promise<void> {
   if (!existsSync(DOCUMENT_FILE)) return;
   const isAsBefore = (name: string, value: unknown): boolean =>
-    isDeepStrictEqual(value, Object(before)[name]);
+    isDeepStrictEqual(value, fieldsOf(before)[name]);
   const changes = Object.entries(after).filter(([name, value]) => !isAsBefore(name, value));
   await editDocument(DOCUMENT_FILE, (document) => {
-    const [conflict] = changes.find(([name]) => !isAsBefore(name, Object(document)[name])) ?? [];
+    const [conflict] = changes.find(([name]) => !isAsBefore(name, fieldsOf(document)[name])) ?? [];
     if (conflict) throw new Error(`its \`${conflict}\` differs from the document before the rollout`);
     return { ...document, ...Object.fromEntries(changes) };
   }).catch((error: unknown) =>

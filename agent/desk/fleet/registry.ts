@@ -5,7 +5,7 @@ import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/comma
 import { formatMib, showWhile } from "../../cli/transfer.ts";
 import { isWebUrl } from "../../core/config/setting-kind.ts";
 import { readAtMost } from "../../platform/async/read-at-most.ts";
-import { type JsonObject, parseJsonObject } from "../../platform/encoding/codec.ts";
+import { fieldsOf, type JsonObject, parseJsonObject } from "../../platform/encoding/codec.ts";
 import { printable } from "../../platform/text/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { repositoryUrl } from "../../protocol/apps/catalog.ts";
@@ -119,7 +119,7 @@ export class Repository {
 
   /** Resolves with the annotations of an artifact, or with none if there is no such tag. */
   async annotationsOf(tag: string): Promise<JsonObject> {
-    return Object((await this.#readJson(`manifests/${tag}`))["annotations"]);
+    return fieldsOf((await this.#readJson(`manifests/${tag}`))["annotations"]);
   }
 
   async listTags(): Promise<readonly string[]> {

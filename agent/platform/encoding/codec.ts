@@ -294,6 +294,11 @@ export function isJsonObject(value: unknown): value is JsonObject {
   return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
+/** Returns `value` if it is an object or an array, and otherwise an object without fields. */
+export function fieldsOf(value: unknown): JsonObject {
+  return typeof value === "object" && value !== null ? (value as JsonObject) : {};
+}
+
 /** Parses a JSON object from text or UTF-8 bytes. Returns null for any other input, and never throws. */
 export function parseJsonObject(input: string | Uint8Array): JsonObject | null {
   try {

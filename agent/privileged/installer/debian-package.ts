@@ -9,6 +9,7 @@ import type { Installed, InstalledRelease } from "../../protocol/artifacts/artif
 const LIMITS = { timeout: 30_000, maxBuffer: 16 * 1024 * 1024 };
 // biome-ignore lint/suspicious/noTemplateCurlyInString: this is dpkg's syntax
 const FIELDS = "${Package} ${Version}";
+// biome-ignore lint/suspicious/noTemplateCurlyInString: this is dpkg's syntax
 const STATE = "${db:Status-Status}";
 
 /**

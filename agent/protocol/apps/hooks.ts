@@ -1,3 +1,4 @@
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import type { Manifest } from "./manifest.ts";
 
 /** Helm's hooks, as its annotations describe them: https://helm.sh/docs/topics/charts_hooks/ */
@@ -64,5 +65,5 @@ export function installOrder(one: Manifest, other: Manifest): number {
 }
 
 function listIn({ metadata }: Manifest, annotation: string): readonly string[] {
-  return String(Object(metadata["annotations"])[annotation] ?? "").match(/[^,\s]+/g) ?? [];
+  return String(fieldsOf(metadata["annotations"])[annotation] ?? "").match(/[^,\s]+/g) ?? [];
 }

@@ -1,5 +1,5 @@
 import { NAME, object, type Parsed, parse, text } from "../../core/config/schema.ts";
-import { isJsonObject, type JsonObject } from "../../platform/encoding/codec.ts";
+import { fieldsOf, isJsonObject, type JsonObject } from "../../platform/encoding/codec.ts";
 import { parseSignedJson } from "../keys/signature.ts";
 import { checkDocument, type FleetDocument, refused } from "./fleet-document.ts";
 
@@ -31,7 +31,7 @@ export function parseChannel({ file, url }: { readonly file: string; readonly ur
   if (`${channel}.json` !== new URL(url).pathname.split("/").at(-1))
     throw refused(`the file is for the channel ${channel}`);
   // Drop everything but the software, because an artifact key has no authority over settings.
-  const toRule = (rule: JsonObject) => ({ ...rule, set: softwareIn(Object(rule?.["set"]), url) });
+  const toRule = (rule: JsonObject) => ({ ...rule, set: softwareIn(fieldsOf(rule?.["set"]), url) });
   const layer = { ...softwareIn(content, url), rules: Array.isArray(rules) ? rules.map(toRule) : rules };
   const document = checkDocument({ fleet: channel, version, ...layer }).content;
   return { ...signed, expiresMs: Date.parse(expires), document };

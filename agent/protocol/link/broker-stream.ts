@@ -6,6 +6,7 @@ import { connect as connectTls, type TLSSocket } from "node:tls";
 import { urlToHttpOptions } from "node:url";
 import { PORTAL } from "../../core/bus/mqtt-frames.ts";
 import { whyUntrusted } from "../../core/tls/server-trust.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { withoutBrackets } from "../../platform/text/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
@@ -95,7 +96,7 @@ export async function startRequest(
 
 /** Describes why a connection to the broker or proxy failed, as a clause with a troubleshooting hint. */
 export function describeLinkFault(error: unknown): string {
-  const { code, hostname } = Object(error);
+  const { code, hostname } = fieldsOf(error);
   const message = messageOf(error);
   if (code === "ENOTFOUND") return `host ${hostname} not found (ENOTFOUND)`;
   if (code === "EAI_AGAIN") return `DNS lookup of ${hostname} failed (EAI_AGAIN): check the network`;

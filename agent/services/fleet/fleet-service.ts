@@ -4,6 +4,7 @@ import type { AgentStatus } from "../../core/status/agent-status.ts";
 import type { Problem } from "../../core/status/problems.ts";
 import type { Service, ServiceRoute } from "../../core/status/service.ts";
 import type { Scope } from "../../platform/async/scope.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Enrolment } from "../../protocol/documents/enrolment.ts";
@@ -98,7 +99,7 @@ export class FleetService implements Service {
     const others = [...this.#options.bus.peers().values()].map(
       ({ up, presence }) => up && presence?.extra?.["fleet"],
     );
-    return [this.presence(), ...others].some((status) => Object(status).isCuring === true);
+    return [this.presence(), ...others].some((status) => fieldsOf(status)["isCuring"] === true);
   }
 
   /** Null until the fleet has apps. */

@@ -3,6 +3,7 @@ import type { LiveSettings } from "../../core/startup/live-settings.ts";
 import type { AgentStatus } from "../../core/status/agent-status.ts";
 import type { Services } from "../../core/status/service.ts";
 import type { Context } from "../../platform/async/context.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { findAddressOwner } from "../failover/address-probe.ts";
 import type { FailoverStatus } from "../failover/failure-detector.ts";
@@ -73,7 +74,7 @@ export class Restarts implements TurnInstaller {
     const isOwn =
       live.settings.siteAddress?.address === address ||
       [...bus.peers().values()].some(
-        ({ presence }) => Object(presence?.extra?.["failover"]).address === address,
+        ({ presence }) => fieldsOf(presence?.extra?.["failover"])["address"] === address,
       );
     const owner = isOwn ? null : await findAddressOwner(address, clock, scope.signal);
     if (owner !== null)

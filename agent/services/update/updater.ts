@@ -12,6 +12,7 @@ import { PROBLEM_LIST } from "../../core/status/node-problems.ts";
 import { type Problem, worstFirst } from "../../core/status/problems.ts";
 import { AGAIN, Backoff, retry } from "../../platform/async/retry.ts";
 import type { Task } from "../../platform/async/scope.ts";
+import { fieldsOf } from "../../platform/encoding/codec.ts";
 import type { ServiceManager } from "../../platform/process/service-manager.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -263,7 +264,7 @@ export class Updater {
     const peers = peersIn(bus.peers(), clusterId() ?? "");
     return new Map<string, typeof NO_UPDATES>(
       peers.map(({ nodeId, presence }) => {
-        const announced = { ...NO_UPDATES, ...Object(presence.extra?.["update"]) };
+        const announced = { ...NO_UPDATES, ...fieldsOf(presence.extra?.["update"]) };
         return [nodeId, { ...announced, problems: PROBLEM_LIST.read(announced.problems) }];
       }),
     );

@@ -5,6 +5,7 @@ import { connectAsync } from "mqtt";
 import { generate, type IConnectPacket, type Packet } from "mqtt-packet";
 import { t } from "tap";
 import { WebSocket } from "ws";
+import { fieldsOf } from "../../../agent/platform/encoding/codec.ts";
 import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { operate } from "../../harness/key-cluster.ts";
@@ -39,7 +40,7 @@ t.test("a device cannot use up the memory or the CPU of its box", async (t) => {
       const login = { protocolVersion: 5, username: "plug", password: Buffer.from(password) } as const;
       const [client, answer] = await RawClient.connect({ port, localAddress }, login);
       client.socket.destroy();
-      return Object(answer).reasonCode;
+      return fieldsOf(answer).reasonCode;
     };
     // The cluster is only a second old, and its node may still be loading the tokens.
     await until(

@@ -3,6 +3,7 @@ import { cp, mkdir, readFile, writeFile } from "node:fs/promises";
 import { connectAsync } from "mqtt";
 import t from "tap";
 import { createProblem } from "../../../agent/core/status/problems.ts";
+import { fieldsOf } from "../../../agent/platform/encoding/codec.ts";
 import { signDocument } from "../../../agent/protocol/documents/fleet-document.ts";
 import { idOfKey, parseSigningKey } from "../../../agent/protocol/keys/signature.ts";
 import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
@@ -128,7 +129,7 @@ void t.test("a site gets its documents from the collector after the broker has l
     "both at once",
   );
   const { signedMs } = JSON.parse(await desk.read("published/revoked.json"));
-  await box.untilStatus("the revoked grants", (status) => Object(status).fleet?.revokedMs === signedMs);
+  await box.untilStatus("the revoked grants", (status) => fieldsOf(status).fleet?.revokedMs === signedMs);
   await desk.until("fleet status", /Version [\d-]+T[\d:]+Z: 1 applied/);
 
   await desk.setVat(7);

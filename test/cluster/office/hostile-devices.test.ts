@@ -2,6 +2,7 @@ import { randomBytes } from "node:crypto";
 import { writeFile } from "node:fs/promises";
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
+import { fieldsOf } from "../../../agent/platform/encoding/codec.ts";
 import { connectDevice } from "../../harness/clients/mqtt-site.ts";
 import { publishOf, RawClient } from "../../harness/clients/raw-client.ts";
 import { Company } from "../../harness/fleet/company.ts";
@@ -100,7 +101,7 @@ t.test("one token has only its share, while a till sells and head office counts"
   await t.test("its connections", async (t) => {
     const codes = [];
     for (let nth = 0; nth <= limits.connections / 4; nth++)
-      codes.push(Object((await enter(viewer, { clientId: `${nth}` }))[1]).reasonCode);
+      codes.push(fieldsOf((await enter(viewer, { clientId: `${nth}` }))[1]).reasonCode);
     t.strictSame(codes, [...Array(limits.connections / 4).fill(0), QUOTA_EXCEEDED]);
     t.match(
       (await enter(viewer, { clientId: "0" }))[1],
@@ -116,7 +117,7 @@ t.test("one token has only its share, while a till sells and head office counts"
     const codes = [];
     for (let nth = 0; nth < 87; nth++)
       codes.push(
-        Object(await hoarder.publish(`junk/${nth}`, Buffer.alloc(20_000), { retain: true })).reasonCode,
+        fieldsOf(await hoarder.publish(`junk/${nth}`, Buffer.alloc(20_000), { retain: true })).reasonCode,
       );
     t.strictSame(codes, [...Array(13).fill(0), ...Array(74).fill(QUOTA_EXCEEDED)]);
     await t.resolves(
@@ -142,7 +143,7 @@ t.test("one token has only its share, while a till sells and head office counts"
     const [device] = await enter(login);
     const codes = new Set<number>();
     for (let nth = 0; nth < count; nth++)
-      codes.add(Object(await device.publish(topic, randomBytes(25_000))).reasonCode);
+      codes.add(fieldsOf(await device.publish(topic, randomBytes(25_000))).reasonCode);
     device.socket.destroy();
     return [...codes];
   };

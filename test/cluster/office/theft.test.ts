@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { fieldsOf } from "../../../agent/platform/encoding/codec.ts";
 import { ID_LIMIT } from "../../../agent/protocol/link/private-message.ts";
 import { Company, ENGINES } from "../../harness/fleet/company.ts";
 import { WAIT_MS } from "../../harness/fleet/desk.ts";
@@ -28,7 +29,7 @@ for (const engine of ENGINES)
     await shop.sell(10, 100);
     await shop.execute("DELETE FROM sale WHERE id <= 4");
     await company.untilRows("0421", SALES, "100 10 4 0");
-    const tokenRevision = async () => Object((await company.view("0421")).report).tokenRevision > 0;
+    const tokenRevision = async () => fieldsOf((await company.view("0421")).report).tokenRevision > 0;
     await office.try("fleet status");
     await company.until(null, tokenRevision, true);
     const since = new Date().toISOString();

@@ -1,6 +1,7 @@
 import { cp, readFile, writeFile } from "node:fs/promises";
 import { connectAsync } from "mqtt";
 import { type Test, t } from "tap";
+import { fieldsOf } from "../../../agent/platform/encoding/codec.ts";
 import { parseEnrolment } from "../../../agent/protocol/documents/enrolment.ts";
 import { signJson } from "../../../agent/protocol/keys/signature.ts";
 import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
@@ -199,7 +200,7 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
     const ids = () =>
       new Set(
         collected().flatMap(({ topic, body }) =>
-          topic === "$rows/sale" && body["row"] ? Object(body["row"]).id : [],
+          topic === "$rows/sale" && body["row"] ? fieldsOf(body["row"]).id : [],
         ),
       );
     await until("the last sale", WAIT_MS, async () => ids().has(till.sold) || null);

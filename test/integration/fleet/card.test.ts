@@ -3,6 +3,7 @@ import { mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { load } from "js-yaml";
 import { type Test, t } from "tap";
+import { fieldsOf } from "../../../agent/platform/encoding/codec.ts";
 import { readTree } from "../../harness/read-tree.ts";
 import { makeReleaseKey, RELEASE_KEY } from "../../harness/release-key.ts";
 import { runTrivet } from "../../harness/run-trivet.ts";
@@ -114,7 +115,7 @@ t.test("card prepares Raspberry Pi OS, and keeps the user's own cloud-init data"
     await list("bootfs/trivet/packages"),
     [...RELEASE.filter((name) => !/amd64|tgz/.test(name)), "SHA256SUMS", "SHA256SUMS.sig"].sort(),
   );
-  t.strictSame(Object(load(await read("bootfs/network-config"))).network.wifis.wlan0, {
+  t.strictSame(fieldsOf(load(await read("bootfs/network-config"))).network.wifis.wlan0, {
     addresses: ["10.0.0.5/24"],
     routes: [{ to: "default", via: "10.0.0.1" }],
     nameservers: { addresses: ["10.0.0.1"] },

@@ -1,6 +1,8 @@
 // biome-ignore-all lint/suspicious/noTemplateCurlyInString: these are the placeholders of manifests.
+
 import { generateKeyPairSync } from "node:crypto";
 import { t } from "tap";
+import { fieldsOf } from "../../../agent/platform/encoding/codec.ts";
 import { render } from "../../../agent/protocol/apps/placeholders.ts";
 import type { Release, SiteValues } from "../../../agent/protocol/apps/release.ts";
 import { seal, unseal } from "../../../agent/protocol/keys/sealing.ts";
@@ -23,7 +25,7 @@ function renderOne(fields: object, siteValues: SiteValues = {}, labels = {}): un
     kind: _k,
     metadata: _m,
     ...rest
-  } = Object(render({ objects, siteValues } as unknown as Release, options)[0]);
+  } = fieldsOf(render({ objects, siteValues } as unknown as Release, options)[0]);
   return rest;
 }
 

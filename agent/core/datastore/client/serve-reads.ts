@@ -4,6 +4,7 @@ import {
   bytes,
   type Codec,
   checked,
+  fieldsOf,
   int64,
   list,
   nullable,
@@ -71,7 +72,7 @@ export const READ_REQUEST = struct<ReadRequest>({
 
 /** Returns the codec for a response. A response is sent as the store produced it, with its field names. Only its `kind` is validated. */
 export function readResponse(kind: SentRequest["kind"]): Codec<SentResponse> {
-  return checked(`a response to "${kind}"`, (response) => Object(response).kind === kind);
+  return checked(`a response to "${kind}"`, (response) => fieldsOf(response)["kind"] === kind);
 }
 
 /** The serving node gives up this long before the requester's deadline, so that the requester still receives the actual error. */

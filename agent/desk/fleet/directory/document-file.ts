@@ -3,7 +3,7 @@ import { CORE_SCHEMA, EVENT_ID, getScalarValue, mergeTag, SCALAR_STYLE } from "j
 import { UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
 import { parseYaml } from "../../../core/config/parse-yaml.ts";
-import { parseJsonObject } from "../../../platform/encoding/codec.ts";
+import { fieldsOf, parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { dump } from "../../../platform/text/format-yaml.ts";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
@@ -24,7 +24,7 @@ export async function editDocument(
   const text = readTextFile(path);
   const before = parseDocument(path, text);
   const changed = Object.entries(checkDocument(change(before)).content).filter(
-    ([name, value]) => value !== Object(before)[name],
+    ([name, value]) => value !== fieldsOf(before)[name],
   );
   await replaceFileAt(path, withFields(text, Object.fromEntries(changed)));
 }

@@ -1,6 +1,7 @@
 import { existsSync } from "node:fs";
 import { type JsonSchema, type OverrideSchemaContext, toJsonSchema } from "@valibot/to-json-schema";
 import * as v from "valibot";
+import { fieldsOf } from "../../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { FLEET_DOCUMENT } from "../../../protocol/documents/fleet-document.ts";
 import { toText } from "../../../server/fleet/fleet-file.ts";
@@ -25,7 +26,7 @@ export function editorSchema(): JsonSchema {
 function forbidOtherFields({ valibotSchema, jsonSchema }: OverrideSchemaContext): JsonSchema | undefined {
   if (valibotSchema.type !== "object") return undefined;
   const allowed = Object.entries(jsonSchema.properties ?? {}).filter(
-    ([, field]) => !("not" in Object(field)),
+    ([, field]) => !("not" in fieldsOf(field)),
   );
   return { ...jsonSchema, properties: Object.fromEntries(allowed), additionalProperties: false };
 }

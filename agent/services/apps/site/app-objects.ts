@@ -1,4 +1,5 @@
 import { createHmac } from "node:crypto";
+import { fieldsOf } from "../../../platform/encoding/codec.ts";
 import { ignore, TrivetError } from "../../../platform/trivet-error.ts";
 import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
 import type { Manifest } from "../../../protocol/apps/manifest.ts";
@@ -118,12 +119,12 @@ export class AppObjects {
       throw releaseFailed(`${object.kind} ${object.metadata.name} belongs to the app ${owner}`);
     // An object that was there before the app gets no label, so that a rollback cannot delete it.
     const isOwn = (present === null || owner === app) && !isFoundation(object);
-    const labels = { ...Object(object.metadata["labels"]), ...(isOwn && { [APP_LABEL]: app }) };
+    const labels = { ...fieldsOf(object.metadata["labels"]), ...(isOwn && { [APP_LABEL]: app }) };
     const scaled = present && (await this.#isAutoscaled(present)) && present;
     const wanted = {
       ...object,
       // Leaving `replicas` out would reset it. The version makes the request fail if the autoscaler acts meanwhile.
-      ...(scaled && { spec: { ...Object(object["spec"]), replicas: scaled.spec?.replicas } }),
+      ...(scaled && { spec: { ...fieldsOf(object["spec"]), replicas: scaled.spec?.replicas } }),
       metadata: {
         ...object.metadata,
         labels,
@@ -197,6 +198,15 @@ export class AppObjects {
   }
 }
 
+/** The fields of a workload's spec that a site reads. Kubernetes validates them. */
+interface WorkloadSpec {
+  readonly template?: Manifest;
+  readonly replicas?: number;
+  readonly ordinals?: { readonly start?: number };
+  readonly volumeClaimTemplates?: readonly Manifest[];
+  readonly strategy?: { readonly type?: string; readonly rollingUpdate?: object };
+}
+
 /** Returns the API paths of the claims that applying the object creates. */
 export function claimsFor({ object: { kind, metadata, spec }, path }: Placed): readonly string[] {
   if (kind === "PersistentVolumeClaim") return [path];
@@ -204,13 +214,13 @@ export function claimsFor({ object: { kind, metadata, spec }, path }: Placed): r
     volumeClaimTemplates: templates = [],
     replicas = 1,
     ordinals,
-  } = kind === "StatefulSet" ? Object(spec) : {};
+  }: WorkloadSpec = kind === "StatefulSet" ? fieldsOf(spec) : {};
   return Array.from(
     { length: Math.min(replicas, REPLICAS_MAX) },
     (_, nth) => (ordinals?.start ?? 0) + nth,
   ).flatMap((ordinal) =>
     templates.map(
-      (template: Manifest) =>
+      (template) =>
         `/api/v1/namespaces/${metadata.namespace}/persistentvolumeclaims/${encodeURIComponent(`${template.metadata?.name}-${metadata.name}-${ordinal}`)}`,
     ),
   );
@@ -218,7 +228,7 @@ export function claimsFor({ object: { kind, metadata, spec }, path }: Placed): r
 
 /** Spells out a Deployment's default strategy. Server-side apply removes only its own fields, so `Recreate` would otherwise be refused later. */
 function withStrategy(object: Manifest): Manifest {
-  const spec = Object(object["spec"]);
+  const spec: WorkloadSpec = fieldsOf(object["spec"]);
   if (object.kind !== "Deployment" || object.apiVersion !== "apps/v1" || spec.strategy?.type === "Recreate")
     return object;
   const rollingUpdate = { maxSurge: "25%", maxUnavailable: "25%", ...spec.strategy?.rollingUpdate };
@@ -237,7 +247,7 @@ export function isFoundation({ kind }: Manifest): boolean {
 export function withHashes(objects: readonly Manifest[], restart: number, salt: string): readonly Manifest[] {
   const configs = objects.filter(({ kind }) => kind === "ConfigMap" || kind === "Secret");
   return objects.map((object) => {
-    const spec = Object(object["spec"]);
+    const spec: WorkloadSpec = fieldsOf(object["spec"]);
     if (isTask(object)) return annotated(object, { [HASH]: hashOf(object, salt) });
     if (!["Deployment", "StatefulSet", "DaemonSet"].includes(object.kind) || !spec.template) return object;
     const used = new Set(listConfigNames(spec.template));
@@ -264,7 +274,7 @@ export function hashOf(json: unknown, salt: string): string {
 }
 
 export function annotated<T extends { readonly metadata?: object }>(object: T, added: object): T {
-  const annotations = { ...Object(object.metadata).annotations, ...added };
+  const annotations = { ...fieldsOf(fieldsOf(object.metadata)["annotations"]), ...added };
   return { ...object, metadata: { ...object.metadata, annotations } };
 }
 

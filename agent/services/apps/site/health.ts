@@ -1,3 +1,4 @@
+import { fieldsOf } from "../../../platform/encoding/codec.ts";
 import { messageOf } from "../../../platform/trivet-error.ts";
 import { EVIDENCE_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
 import type { KubeClient, KubeObject } from "../../kubernetes/node/kube-client.ts";
@@ -86,7 +87,7 @@ export function runsPods(collection: string): boolean {
 
 /** True for an object that runs once, and cannot be changed. */
 export function isTask({ kind, spec }: { readonly kind: string; readonly spec?: unknown }): boolean {
-  return kind === "Job" || (kind === "Pod" && (Object(spec).restartPolicy ?? "Always") !== "Always");
+  return kind === "Job" || (kind === "Pod" && (fieldsOf(spec)["restartPolicy"] ?? "Always") !== "Always");
 }
 
 export function hasFailed(task: Live): boolean {

@@ -1,5 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
+import { fieldsOf } from "../../../platform/encoding/codec.ts";
 import { ignore, isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { accessSecrets, whyDenied } from "../../../protocol/apps/access-secrets.ts";
 import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
@@ -195,7 +196,7 @@ export class Installation {
       if (present === null)
         return cluster.apply({ ...task, object: annotated(withLongTtl(task.object), { [RUN]: run }) });
       const { annotations = {} } = present.metadata;
-      const isSame = annotations[HASH] === Object(task.object.metadata["annotations"])[HASH];
+      const isSame = annotations[HASH] === fieldsOf(task.object.metadata["annotations"])[HASH];
       if (annotations[RUN] === run || (!isHook && isSame && !hasFailed(present))) return null;
       await cluster.delete(task);
       throw new Error("its previous run is still being deleted");
@@ -317,8 +318,8 @@ function placedHooksFor(all: readonly Placed[], event: Parameters<typeof hooksFo
 
 /** Keeps Kubernetes from deleting a Job before the site has seen how it ended. */
 function withLongTtl(task: Manifest): Manifest {
-  const spec = Object(task["spec"]);
-  return spec.ttlSecondsAfterFinished < TTL_S_MIN
+  const spec: { readonly ttlSecondsAfterFinished?: number } = fieldsOf(task["spec"]);
+  return spec.ttlSecondsAfterFinished !== undefined && spec.ttlSecondsAfterFinished < TTL_S_MIN
     ? { ...task, spec: { ...spec, ttlSecondsAfterFinished: TTL_S_MIN } }
     : task;
 }

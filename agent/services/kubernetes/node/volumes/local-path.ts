@@ -1,6 +1,6 @@
 import type { Bus } from "../../../../core/bus/bus.ts";
 import type { Problem } from "../../../../core/status/problems.ts";
-import { parseJsonObject } from "../../../../platform/encoding/codec.ts";
+import { fieldsOf, parseJsonObject } from "../../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../../platform/trivet-error.ts";
 import type { Manifest } from "../../../../protocol/apps/manifest.ts";
 import type { Backup, BackupPart } from "../../../../protocol/backups/backup.ts";
@@ -261,7 +261,7 @@ export function placeVolume(metadata: Manifest["metadata"], spec: object, { node
   return {
     apiVersion: "v1",
     kind: "PersistentVolume",
-    metadata: { ...metadata, labels: { ...Object(metadata["labels"]), [BOX_LABEL]: nodeId } },
+    metadata: { ...metadata, labels: { ...fieldsOf(metadata["labels"]), [BOX_LABEL]: nodeId } },
     spec: {
       ...spec,
       local: { path: `${VOLUMES_DIRECTORY}/${copy}` },

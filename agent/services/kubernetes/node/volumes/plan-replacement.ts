@@ -1,5 +1,6 @@
 import type { Context } from "../../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../../platform/async/retry.ts";
+import { fieldsOf } from "../../../../platform/encoding/codec.ts";
 import { randomHex } from "../../../../platform/random.ts";
 import { ignore, TrivetError } from "../../../../platform/trivet-error.ts";
 import type { BackupStore } from "../../../../protocol/backups/backup.ts";
@@ -102,9 +103,23 @@ async function askScheduler(
   }
 }
 
+/** The fields of a pod's spec that decide where it fits. */
+interface Placement {
+  readonly affinity?: {
+    readonly nodeAffinity?: Record<string, { readonly nodeSelectorTerms?: readonly SelectorTerm[] }>;
+    readonly podAffinity?: PodRules;
+    readonly podAntiAffinity?: PodRules;
+  };
+  readonly nodeSelector?: object;
+  readonly tolerations?: readonly object[];
+  readonly containers?: readonly { readonly resources?: object; readonly ports?: readonly object[] }[];
+}
+type SelectorTerm = { readonly matchExpressions?: readonly object[] };
+type PodRules = Record<string, readonly Record<string, unknown>[]>;
+
 /** Returns the spec of a pod that does nothing, and that fits where `pod` does, on one of the boxes `nodeIds`. */
 export function standInFor(pod: Pod | undefined, nodeIds: readonly string[]): object {
-  const { affinity = {}, nodeSelector, tolerations, containers = [{}] } = Object(pod?.spec);
+  const { affinity = {}, nodeSelector, tolerations, containers = [{}] }: Placement = fieldsOf(pod?.spec);
   const REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution";
   const PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution";
   // A term without namespaces means those of its own pod. The API server has already merged `matchLabelKeys` into the selector.
@@ -119,22 +134,21 @@ export function standInFor(pod: Pod | undefined, nodeIds: readonly string[]): ob
     namespaceSelector,
     namespaces: namespaces ?? (namespaceSelector ? [] : [pod?.metadata.namespace]),
   });
-  const ofPods = (rules: Record<string, readonly Record<string, unknown>[]> = {}) => ({
+  const ofPods = (rules: PodRules = {}) => ({
     [REQUIRED]: rules[REQUIRED]?.map(inNamespace),
     [PREFERRED]: rules[PREFERRED]?.map((rule) => ({
       ...rule,
-      podAffinityTerm: inNamespace(Object(rule["podAffinityTerm"])),
+      podAffinityTerm: inNamespace(fieldsOf(rule["podAffinityTerm"])),
     })),
   });
-  const terms: readonly { matchExpressions?: readonly object[] }[] = affinity.nodeAffinity?.[REQUIRED]
-    ?.nodeSelectorTerms ?? [{}];
+  const terms: readonly SelectorTerm[] = affinity.nodeAffinity?.[REQUIRED]?.nodeSelectorTerms ?? [{}];
   const onBoxes = { key: BOX_LABEL, operator: "In", values: nodeIds };
   const nodeSelectorTerms = terms.map((term) => ({
     ...term,
     matchExpressions: [...(term.matchExpressions ?? []), onBoxes],
   }));
   return {
-    containers: containers.map(({ resources, ports }: Record<string, object | undefined>, nth: number) => ({
+    containers: containers.map(({ resources, ports }, nth) => ({
       name: `pause-${nth}`,
       image: PAUSE_IMAGE,
       ports,

@@ -74,3 +74,21 @@ t.test("the lint accepts an empty value that is compared in full, or is not the 
   ];
   t.strictSame(await findRejected([...lines, wrong]), [wrong], "the wrong line shows that the lint ran");
 });
+
+t.test("the lint rejects packed lines, and accepts the forms that do real work", async (t) => {
+  const packed = [
+    "const [a, b] = [x, y];",
+    "let [c, d]: [number, number] = [1, 2];",
+    "run({ ...{ a, b }, c });",
+    "run([...[a, b], c]);",
+    "run(Object(found).code);",
+  ];
+  const plain = [
+    "const [first, second] = [...found];",
+    "[c, d] = [d, c];",
+    "run({ ...(isOn && { a }), c });",
+    "run([...[a, b].map(String), c]);",
+    "run(Object.keys(found));",
+  ];
+  t.strictSame(await findRejected([...plain, ...packed]), packed);
+});
