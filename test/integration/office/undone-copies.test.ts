@@ -106,6 +106,18 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         t.strictSame(await state(), inBoth("4 1500"));
       });
 
+      await t.test("but not their copies, if that data has purged them", async (t) => {
+        const { shop, state, answer, restore } = await migrate(t);
+        await shop.execute("DELETE FROM sale");
+        const restorePurged = await shop.backUp();
+        await restore();
+        await shop.settle();
+        await restorePurged();
+        t.strictSame(await state(), inBoth("7 2200, 3 marked"));
+        await answer("drop");
+        t.strictSame(await state(), inBoth("4 1500"));
+      });
+
       await t.test("an original that is back is purged like any other row", async (t) => {
         const { shop, state, answer, restore } = await migrate(t);
         await restore();

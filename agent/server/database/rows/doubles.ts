@@ -12,7 +12,7 @@ import { isWithin, type RowEvent, type RowVersion, type Span, type StoredRow } f
  * A restore may undo the return. The earlier row is then current again, and the later one, which is gone, is the double. These events keep track:
  *
  * - "double" is the mark. Its position is that of the transaction that has caused it.
- * - "original" replaces the mark while a restore has made the row current again.
+ * - "original" replaces the mark while a restore has brought the row back without its copy.
  * - "copy" is on the later row. Its position is the birth of the earliest row that it may be a copy of.
  *
  * A migration may come between a row and its return, so only the columns that it has left alone are compared: see `isComparable`.
@@ -57,7 +57,7 @@ export function hasOriginalWithin(history: readonly Span[], row: RowVersion): bo
   return born !== undefined && isWithin(history, born);
 }
 
-/** Call this for a marked row that a restore has made current again. */
+/** Call this for a marked row that is in the site's data again, while the cause of its mark is not. */
 export function suspendMark(row: StoredRow): StoredRow {
   const events = row.events
     .filter(([kind]) => kind !== "original")
@@ -65,8 +65,10 @@ export function suspendMark(row: StoredRow): StoredRow {
   return { ...row, events };
 }
 
-/** Call this for a row that a restore has left purged. It is marked again if the cause of its earlier mark is within `history`. */
-export function resumeMark(history: readonly Span[], row: StoredRow): StoredRow {
+/** Call this for a row that a restore has left purged. It is marked exactly if the cause of its mark, or of its earlier one, is within `history`. */
+export function followMark(history: readonly Span[], row: StoredRow): StoredRow {
+  const marked = markedAt(row);
+  if (marked !== undefined && !isWithin(history, marked)) return suspendMark(row);
   const transaction = positionOf(row, "original");
   if (transaction === undefined || !isWithin(history, transaction)) return row;
   return markDouble({ ...row, events: row.events.filter(([kind]) => kind !== "original") }, transaction);

@@ -7,7 +7,7 @@ import {
 } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { holds } from "./columns.ts";
-import { type Answer, hasOriginalWithin, IS_DOUBLE, markDouble, unmarkDouble } from "./doubles.ts";
+import { type Answer, hasOriginalWithin, IS_DOUBLE, isDouble, markDouble, unmarkDouble } from "./doubles.ts";
 import { type FleetTable, IS_CURRENT } from "./fleet-table.ts";
 import type { Job } from "./job.ts";
 import { omittedSize } from "./omitted.ts";
@@ -76,6 +76,7 @@ export function takeAway(table: FleetTable, source: Source, isUnknown: boolean, 
   return table.rewrite(job, "leave", source, condition, (row) => {
     const followed = followEvents(row, source.history, job.startedAt);
     if (isCurrent(followed)) return null;
+    if (isDouble(row) && !isDouble(followed)) source.onAdded();
     return isUnknown && followed.goneAt !== null ? { ...followed, isExact: false } : followed;
   });
 }
@@ -133,8 +134,8 @@ export async function removeRekeyed(
   if (!layout.key.every((column) => table.typeOf(column))) return;
   const names = layout.key.map(quoteName);
   const current = `SELECT ${names} FROM ${table.sqlName} WHERE site = ${quoteText(site)} AND _exact = 0 AND ${IS_CURRENT}`;
-  const isDouble = `_exact = 0 AND gone_at >= '${restoredAt}' AND (${names}) IN (${current})`;
-  await table.rewrite(job, "rekey", source, isDouble, (row) => ({ ...row, isDeleted: true }));
+  const isRekeyed = `_exact = 0 AND gone_at >= '${restoredAt}' AND (${names}) IN (${current})`;
+  await table.rewrite(job, "rekey", source, isRekeyed, (row) => ({ ...row, isDeleted: true }));
 }
 
 /**

@@ -3,6 +3,7 @@ import type { PlainValue, RowChange } from "../../../core/store/data/row-change.
 import type { RowKey } from "../keys/row-key.ts";
 import { checkUnique, displace, displaceOrphans, moveChildren, shownIn } from "../keys/substitutes.ts";
 import {
+  followMark,
   isDouble,
   isJustPurged,
   isUnchanged,
@@ -10,7 +11,6 @@ import {
   markedAt,
   mayHaveReturned,
   noteCopy,
-  resumeMark,
   type Sourced,
   suspendMark,
   unmarkDouble,
@@ -58,7 +58,7 @@ export function followEvents(row: StoredRow, history: readonly Span[], now: stri
   const purge = positionOf("purged");
   const purgedAt = purge === undefined ? null : (row.purgedAt ?? now);
   const followed = { ...row, events, goneAt: null, purgedAt, changed: purge ?? row.changed };
-  return purge === undefined ? followed : resumeMark(history, followed);
+  return purge === undefined ? followed : followMark(history, followed);
 }
 
 /** Returns a row that has no key and no values yet. */
