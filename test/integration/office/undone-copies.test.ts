@@ -118,6 +118,29 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
         t.strictSame(await state(), inBoth("4 1500"));
       });
 
+      await t.test("copies that an earlier restore has taken away are marked too", async (t) => {
+        const { shop, state, answer } = await open(t);
+        const restoreOlder = await shop.backUp();
+        await shop.execute(...sell(3, 400));
+        const restoreNewer = await shop.backUp();
+        for (const statements of transactions) await shop.execute(...statements);
+        await restoreOlder();
+        await shop.settle();
+        await restoreNewer();
+        t.strictSame(await state(), inBoth("6 1400, 3 marked"));
+        await answer("drop");
+        t.strictSame(await state(), inBoth("3 700"));
+      });
+
+      await t.test("copies that a person has kept are not marked again", async (t) => {
+        const { shop, state, answer, restore } = await migrate(t);
+        await restore();
+        await answer("keep");
+        for (const statements of transactions) await shop.execute(...statements);
+        await restore();
+        t.strictSame(await state(), inBoth("9 2500, 2 marked"));
+      });
+
       await t.test("an original that is back is purged like any other row", async (t) => {
         const { shop, state, answer, restore } = await migrate(t);
         await restore();

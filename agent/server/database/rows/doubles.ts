@@ -51,6 +51,10 @@ export function noteCopy(arrived: StoredRow, former: RowVersion): StoredRow {
   return { ...arrived, events: [...arrived.events, ["copy", positionOf(former, "copy") ?? former.born]] };
 }
 
+export function forgetCopy(row: StoredRow): StoredRow {
+  return { ...row, events: row.events.filter(([kind]) => kind !== "copy") };
+}
+
 /** True if the row may be a copy of one that was born within `history`. */
 export function hasOriginalWithin(history: readonly Span[], row: RowVersion): boolean {
   const born = positionOf(row, "copy");

@@ -7,7 +7,15 @@ import {
 } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { holds } from "./columns.ts";
-import { type Answer, hasOriginalWithin, IS_DOUBLE, isDouble, markDouble, unmarkDouble } from "./doubles.ts";
+import {
+  type Answer,
+  forgetCopy,
+  hasOriginalWithin,
+  IS_DOUBLE,
+  isDouble,
+  markDouble,
+  unmarkDouble,
+} from "./doubles.ts";
 import { type FleetTable, IS_CURRENT } from "./fleet-table.ts";
 import type { Job } from "./job.ts";
 import { omittedSize } from "./omitted.ts";
@@ -140,7 +148,8 @@ export async function removeRekeyed(
 
 /**
  * Call this after the snapshot of a restore that has added rows. One that is gone since `restoredAt`, and whose insert head office has never
- * seen, may be among them under another key. So may one that was a copy of an earlier row. If the key's columns have changed, `removeRekeyed` has decided for the rows that have them all.
+ * seen, may be among them under another key. So may a copy of an earlier row, whichever restore has taken it away.
+ * If the key's columns have changed, `removeRekeyed` has decided for the rows that have them all.
  */
 export function doubtGone(table: FleetTable, source: Source, restoredAt: string, job: Job): Promise<void> {
   const { hasNewKey, layout, position, history } = source;
@@ -148,7 +157,8 @@ export function doubtGone(table: FleetTable, source: Source, restoredAt: string,
     row.isExact
       ? hasOriginalWithin(history, row)
       : !hasNewKey || !layout.key.every((column) => row.values.has(column));
-  return table.rewrite(job, "doubt", source, `gone_at >= '${restoredAt}'`, (row) =>
+  const condition = `gone_at >= '${restoredAt}' OR (gone_at IS NOT NULL AND _exact = 1 AND _events LIKE '%copy%')`;
+  return table.rewrite(job, "doubt", source, condition, (row) =>
     mayBeDouble(row) ? markDouble(row, position) : null,
   );
 }
@@ -156,7 +166,8 @@ export function doubtGone(table: FleetTable, source: Source, restoredAt: string,
 /** Does what a person wants with the rows that are marked as doubles. */
 export function settle(table: FleetTable, source: Source, answer: Answer, job: Job): Promise<void> {
   return table.rewrite(job, "settle", source, IS_DOUBLE, (row) => ({
-    ...unmarkDouble(row),
+    // Otherwise `doubtGone` would ask again about a gone copy.
+    ...unmarkDouble(row.goneAt === null ? row : forgetCopy(row)),
     isDeleted: answer === "drop",
   }));
 }
