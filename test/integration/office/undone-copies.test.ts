@@ -59,6 +59,21 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
     };
     const inBoth = (total: string) => [total, total];
 
+    await t.test("a restore that undoes a rebuild and then a copy marks both generations", async (t) => {
+      const { shop, state, answer } = await open(t);
+      await shop.execute("DROP TABLE line");
+      const restore = await shop.backUp();
+      const copy = "CREATE TABLE old_sale AS SELECT * FROM sale";
+      const renumber = ["INSERT INTO sale SELECT id + 10, cents FROM old_sale", "DROP TABLE old_sale"];
+      await shop.execute(copy, "DROP TABLE sale", ...SCHEMA.slice(0, 1), ...renumber);
+      await shop.settle();
+      await shop.execute(copy, "DELETE FROM sale", ...renumber);
+      await restore();
+      t.equal((await state())[0], "6 900, 4 marked");
+      await answer("drop");
+      t.equal((await state())[0], "2 300");
+    });
+
     for (const [how, transactions] of Object.entries(MIGRATIONS)) {
       /** The site sells once between its backup and the migration, and once after the migration. */
       const migrate = async (t: Test) => {

@@ -48,7 +48,9 @@ export function unmarkDouble(row: StoredRow): StoredRow {
 /** Notes that the `arrived` row may be the return of the `former` one. */
 export function noteCopy(arrived: StoredRow, former: RowVersion): StoredRow {
   if (positionOf(arrived, "copy") !== undefined) return arrived;
-  return { ...arrived, events: [...arrived.events, ["copy", positionOf(former, "copy") ?? former.born]] };
+  // A row that came in a snapshot may be of any age, or a copy itself.
+  const born = positionOf(former, "copy") ?? (former.isExact ? former.born : 0);
+  return { ...arrived, events: [...arrived.events, ["copy", born]] };
 }
 
 export function forgetCopy(row: StoredRow): StoredRow {
