@@ -110,7 +110,7 @@ class Replay {
   #state: LogState | undefined;
   /** Consecutive entries, which may start at or before the base. */
   #entries: Entry[] = [];
-  /** True if the last record marks a clean close. */
+  /** True if the last batch marks a clean close. A pending commit index may follow that record. */
   #isClosed = false;
   #tail: LogTail | undefined;
   #torn: TornBatch | undefined;
@@ -138,6 +138,7 @@ class Replay {
       }
       if (!this.#isNext(batch.sequence)) throw this.#outOfPlace(batch.sequence, segment, end);
       if (end === 0) this.#checkUnused(segment);
+      this.#isClosed = false;
       for (const frame of batch.frames) this.#takeFrame(frame, segment);
       this.#tail = { segment, image, sequence: batch.sequence, offset: end, end: batch.end };
       this.#wiped = [];
@@ -189,7 +190,7 @@ class Replay {
     if (violation !== undefined) throw corrupt(violation);
     this.#state.apply(record);
     this.#segments.note(record);
-    this.#isClosed = record.kind === "closed";
+    this.#isClosed ||= record.kind === "closed";
     if (record.kind === "reset") this.#entries = [];
     if (!isEntry(record)) return;
     // An entry replaces all existing entries with the same or a higher index.

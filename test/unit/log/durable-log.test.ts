@@ -387,3 +387,18 @@ t.test("open() logs what it truncated, and nothing after a clean start", async (
   t.same(recovered.entries, commands(1, 3, 1));
   t.match(logger.lines, [{ level: "warn", fields: { name: "0000000001.log", bytes: 240 } }]);
 });
+
+t.test("a close is clean although it also writes a commit index, but not after a later batch", async (t) => {
+  const directory = new MemoryDirectory();
+  const wasClosed = async () =>
+    (await DurableLog.read({ directory: directory.copy(), logger: new RecordingLogger() })).wasClosed;
+  const { log } = await openLog(directory);
+  await log.append({ hardState: hardState(1, "a", 0), entries: commands(1, 3, 1) });
+  await log.append({ hardState: hardState(1, "a", 3), entries: [] });
+  t.equal(await wasClosed(), false);
+  await log.close();
+  t.equal(await wasClosed(), true);
+  const { log: reopened } = await openLog(directory);
+  await reopened.append({ hardState: hardState(2, "b", 3), entries: [] });
+  t.equal(await wasClosed(), false);
+});
