@@ -162,7 +162,8 @@ t.test("a cluster is upgraded box by box while clients write, and one box is dow
   for (const agent of agents) {
     t.strictSame(ownProblems(await agent.status()), [], `${agent.name} reports no problems`);
     t.strictSame(
-      agent.lines.filter((line) => /differs|diverged/.test(line)),
+      // The refused start counts as a downgrade, so the replicas may have been compared by now.
+      agent.lines.filter((line) => /differs|diverged(?!=\[\])/.test(line)),
       [],
       "and its data never differed",
     );
