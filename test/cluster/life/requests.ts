@@ -123,7 +123,7 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
         code: "too-expensive",
         // On a slow disk, the write times out, or holds up one of the agent's own, before it reaches the size limit.
         error:
-          /would write more than 64 MiB|timed out after 5000 ms and was not applied|blocking other writes/,
+          /not applied: it (would write more than 64 MiB|was cancelled after blocking other writes)|write timed out after 5000 ms and was not applied/,
       });
     }
     t.match(await second.execute([["UPDATE many SET note = ? WHERE id <= 20", text]]), {
