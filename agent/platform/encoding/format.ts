@@ -15,6 +15,7 @@
  *
  * - The messages about a captured row whose key has NULL have its rowid.
  * - A captured table's resets name the collations of its foreign keys: see `withCollations` in `capture-sql.ts`.
+ * - The first row change of each transaction is marked: see `MessageBody.isFirst`.
  * - A load can add rows without their parents: see `LoadCommand.isVerbatim`.
  *
  * A newer SQLite is not a new format, although it may store other rows for the same entry: see `RowComparison`.

@@ -45,6 +45,8 @@ export interface SentMessage {
   readonly topic: string;
   readonly text: string | null;
   readonly hex?: string | undefined;
+  /** True if a transaction has begun since the previous message, from format 2 on. It may be missing if their times differ. */
+  readonly isFirst?: boolean | undefined;
 }
 
 /** Consecutive messages of one timeline, without those on topics that the site does not send. */
@@ -132,7 +134,13 @@ const hex = where(
   (digits) => digits.length % 2 === 0 && !/[^0-9a-f]/.test(digits),
 );
 const SENT_MESSAGE = where(
-  struct<SentMessage>({ id: uint, at: uint, topic: text, text: nullable(text), hex: optional(hex) }),
+  struct<Omit<SentMessage, "isFirst">>({
+    id: uint,
+    at: uint,
+    topic: text,
+    text: nullable(text),
+    hex: optional(hex),
+  }),
   "one payload",
   (message) => (message.text === null) !== (message.hex === undefined),
 );
@@ -143,9 +151,11 @@ const PARTS = where(
   "a short list",
   ({ length }) => length <= 2 * VALUES_MAX,
 );
+/** A batch as it travels. A message is a list, which has no room for `isFirst` that a collector of 0.1.0 would ignore. */
+type SentBatch = Batch & { readonly firstIds?: readonly number[] | undefined };
 const BATCH = json(
   where(
-    object<Batch>({
+    object<SentBatch>({
       timeline: where(text, "a timeline's id", (id) => /^[0-9a-f]{1,32}$/.test(id)),
       ancestors: nullable(
         where(list(STREAM_POSITION), "a short list", ({ length }) => length <= ANCESTORS_MAX),
@@ -158,6 +168,7 @@ const BATCH = json(
       columns: optional(mapOf(text)),
       messages: list(SENT_MESSAGE),
       parts: optional(PARTS),
+      firstIds: optional(list(uint)),
     }),
     "messages in order",
     ({ messages, last }) => messages.every(({ id }, nth) => id > (messages[nth - 1]?.id ?? 0) && id <= last),
@@ -186,7 +197,7 @@ export interface Channel {
 
 /** Resolves with the packet, or with null if it is too large. Rejects with `refused`. */
 export async function sealBatch(channel: Channel, batch: Batch): Promise<Buffer | null> {
-  const plain = BATCH.encode(batch);
+  const plain = BATCH.encode(toSentBatch(batch));
   if (plain.length > PLAIN_BYTES_MAX) return null;
   const body = encrypt(channel, "data", await promisify(brotliCompress)(plain, COMPRESSION));
   const packet = Buffer.concat([signAs(channel.own, "data", [body]), body]);
@@ -200,12 +211,25 @@ export function openBatch({ fleet, site, own, other }: Channel, packet: Buffer):
   if (!isSignedBy(other, signature, "data", [body])) return null;
   const compressed = decryptWith(own, ["data", fleet, site], body);
   try {
-    return (
-      compressed && BATCH.tryDecode(brotliDecompressSync(compressed, { maxOutputLength: PLAIN_BYTES_MAX }))
-    );
+    const plain = compressed && brotliDecompressSync(compressed, { maxOutputLength: PLAIN_BYTES_MAX });
+    const batch = plain && BATCH.tryDecode(plain);
+    return batch && fromSentBatch(batch);
   } catch {
     return null;
   }
+}
+
+function toSentBatch(batch: Batch): SentBatch {
+  const { messages } = batch;
+  // Usually the time shows where a transaction begins, and that costs the uplink nothing.
+  const firsts = messages.filter(({ isFirst, at }, nth) => isFirst && at === (messages[nth - 1]?.at ?? at));
+  return firsts.length > 0 ? { ...batch, firstIds: firsts.map(({ id }) => id) } : batch;
+}
+
+function fromSentBatch({ firstIds, ...batch }: SentBatch): Batch {
+  const firsts = new Set(firstIds);
+  const messages = batch.messages.map((each) => (firsts.has(each.id) ? { ...each, isFirst: true } : each));
+  return { ...batch, messages };
 }
 
 /**

@@ -286,10 +286,12 @@ export class SiteStream {
   }
 
   /** Returns the transaction of the message that is applied next. The messages of a transaction follow each other, and have one time. */
-  transactionOf(timeline: string, { id, at }: SentMessage): SiteTransaction {
+  transactionOf(timeline: string, { id, at, isFirst }: SentMessage): SiteTransaction {
     const state = this.#timelines.find((each) => each.timeline === timeline);
     invariant(state !== undefined, "a message is of an unknown timeline");
-    if (state.transaction?.at !== at) state.transaction = { at, id, hasPurged: false };
+    // An interrupted message runs again.
+    const begins = isFirst === true && state.transaction?.id !== id;
+    if (state.transaction?.at !== at || begins) state.transaction = { at, id, hasPurged: false };
     return state.transaction;
   }
 

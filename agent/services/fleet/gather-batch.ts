@@ -33,6 +33,8 @@ export async function gather(
   const messages: Outgoing[] = [];
   let last = position;
   let bytes = 0;
+  /** A transaction may begin with a row that the site does not send. */
+  let hasBegun = false;
   for (let pages = 0; last < end && pages < PAGES_MAX && bytes < PLAIN_BYTES_MAX / 2; pages++) {
     const page = await read(last);
     const deleted = Math.min(page.deleted, end);
@@ -41,9 +43,11 @@ export async function gather(
       const topic = stored.topic.startsWith(OUTBOX_TOPIC)
         ? stored.topic.slice(OUTBOX_TOPIC.length)
         : stored.topic;
+      hasBegun ||= stored.isFirst === true;
       if (topic === LOST_TOPIC) messages.push(toDropNotice({ ...stored, topic }));
       else if (isWanted({ ...stored, topic })) {
-        messages.push(toSent({ ...stored, topic }));
+        messages.push({ ...toSent({ ...stored, topic }), ...(hasBegun && { isFirst: true }) });
+        hasBegun = false;
         bytes += topic.length + stored.payload.length;
       }
     }

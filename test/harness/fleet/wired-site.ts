@@ -14,7 +14,7 @@ import { openSqliteFile } from "../../../agent/server/database/sqlite-file.ts";
 import { ValueReader } from "../../../agent/services/fleet/value-reader.ts";
 import { Postgres } from "../postgres.ts";
 import { load } from "../store/load-database.ts";
-import { commandEntry, StoreNode, timeOf } from "../store/store-node.ts";
+import { batchOf, commandEntry, StoreNode, sqlWrite, timeOf } from "../store/store-node.ts";
 import { messagesOf, scan, streamEntry } from "../store/stream-node.ts";
 import { DEADLINE_MS } from "../until.ts";
 
@@ -102,6 +102,12 @@ export class WiredSite {
     if (failure) throw new Error(`${statements.join("; ")}: ${JSON.stringify(failure)}`);
   }
 
+  /** Runs the transactions in one log entry, and so at one time, as if several tills had sent them at once. */
+  async executeAtOnce(...transactions: readonly (readonly string[])[]): Promise<void> {
+    const writes = transactions.map((statements) => sqlWrite(statements, true));
+    await this.#node.applyNext((index) => commandEntry(index, batchOf(index, writes)));
+  }
+
   /** Resolves with a function that restores the backup. */
   async backUp(): Promise<() => Promise<void>> {
     const path = join(await mkdtemp(join(this.#node.directory, "backup-")), "backup.db");
@@ -139,7 +145,7 @@ export class WiredSite {
       const last = next?.after ?? this.#node.store.stream.revision;
       const messages = unsent
         .filter(({ id }) => after < id && id <= last)
-        .map(({ id, atMs, topic, payload }) => ({ id, at: atMs, topic, text: payload }));
+        .map(({ atMs, payload, ...message }) => ({ ...message, at: atMs, text: payload }));
       if (messages.length === 0 && next) continue;
       const usual = { previous: null, isPartial: false, backlog: next ? 1 : 0, keepPurged: [], parts };
       const batch = { ...usual, ...this.header, timeline, ancestors, last, messages };

@@ -10,6 +10,7 @@ export interface Message {
   readonly atMs: number;
   readonly topic: string;
   readonly payload: string;
+  readonly isFirst?: boolean | undefined;
 }
 
 export function streamEntry(request: StreamRequest): (index: number) => StoreEntry {
@@ -46,7 +47,7 @@ export async function messagesOf({ store }: StoreNode, after = 0): Promise<reado
   const request = { kind: "history", space: "stream", range: ALL_KEYS, revision: after + 1, limits } as const;
   const { changes } = await store.readState(request, { timeoutMs: DEADLINE_MS });
   return changes.map(({ revision: id, key, event }) => {
-    const { atMs, payload } = MESSAGE_BODY.decode(event);
-    return { id, atMs, topic: Buffer.from(key).toString(), payload: Buffer.from(payload).toString() };
+    const { payload, details: _, ...body } = MESSAGE_BODY.decode(event);
+    return { id, ...body, topic: Buffer.from(key).toString(), payload: Buffer.from(payload).toString() };
   });
 }

@@ -98,7 +98,7 @@ export class AppFile extends ReplicatedDatabase {
     this.file.begin();
     this.capture.upgrade(format, timeMs);
     this.runner.noteSchemaChange();
-    this.stream.settle(timeMs, true, this.readers.confirmed);
+    this.#settle(timeMs, true);
   }
 
   /** `known` is as in `CommandRunner.begin`. */
@@ -106,7 +106,7 @@ export class AppFile extends ReplicatedDatabase {
     const run = this.runner.begin(batch, known);
     return this.executeBatch(index, batch, (write, nth) => {
       const results = run(write, nth);
-      this.stream.settle(batch.timeMs, this.capture.isOn, this.readers.confirmed);
+      this.#settle(batch.timeMs, this.capture.isOn);
       return { results };
     });
   }
@@ -121,7 +121,7 @@ export class AppFile extends ReplicatedDatabase {
       if (nth === firstOpen) this.readers.removeExpired(timeMs);
       const result = this.#run(index, request, timeMs);
       if (changesTriggers(request)) this.runner.noteSchemaChange();
-      this.stream.settle(timeMs, true, this.readers.confirmed);
+      this.#settle(timeMs, true);
       return { results: [result] };
     });
   }
@@ -139,7 +139,7 @@ export class AppFile extends ReplicatedDatabase {
     file.connection.run(`DROP TABLE IF EXISTS ${ORIGIN_TABLE}`);
     if (origin !== null) capture.inherit(origin);
     this.#fork(origin?.history ?? null, `${index} ${timeMs}`, timeMs, formerTables);
-    this.stream.settle(timeMs, true, this.readers.confirmed);
+    this.#settle(timeMs, true);
   }
 
   /** Applies the part of a load that belongs to `app.db`. */
@@ -147,9 +147,16 @@ export class AppFile extends ReplicatedDatabase {
     return this.execute(index, command, () => {
       const result = this.loader.run(command, index);
       if (command.chunk === null) this.runner.noteSchemaChange();
-      this.stream.settle(command.timeMs, this.capture.isOn, this.readers.confirmed);
+      this.#settle(command.timeMs, this.capture.isOn);
       return { results: [result] };
     });
+  }
+
+  /** Call this after each write. Head office takes the rows that one request has changed for one transaction. */
+  #settle(timeMs: number, mayHaveGrown: boolean): void {
+    const { capture, stream } = this;
+    if (capture.isOn && capture.format > FIRST_FORMAT) stream.markTransaction();
+    stream.settle(timeMs, mayHaveGrown, this.readers.confirmed);
   }
 
   #run(index: number, request: StreamRequest, timeMs: number): StatementResult {

@@ -1,5 +1,5 @@
 import { createHash } from "node:crypto";
-import { bytes, object, struct, text, uint } from "../../../platform/encoding/codec.ts";
+import { bool, bytes, object, optional, struct, text, uint } from "../../../platform/encoding/codec.ts";
 import type { KvChange, SpaceView } from "./kv.ts";
 
 /**
@@ -13,9 +13,16 @@ export interface MessageBody {
   readonly payload: Uint8Array;
   /** The publisher's MQTT options, which the store does not interpret. Empty for a row change. */
   readonly details: Uint8Array;
+  /** Present on a transaction's first row change, from format 2 on. Without it, transactions that have one time cannot be told apart. */
+  readonly isFirst?: boolean | undefined;
 }
 
-export const MESSAGE_BODY = struct<MessageBody>({ atMs: uint, payload: bytes, details: bytes });
+export const MESSAGE_BODY = struct<MessageBody>({
+  atMs: uint,
+  payload: bytes,
+  details: bytes,
+  isFirst: optional(bool),
+});
 
 /** The topics of row changes begin with this. */
 export const ROWS_TOPIC = "$rows/";
@@ -90,7 +97,7 @@ export interface StreamReader {
   readonly state: Uint8Array;
 }
 
-export interface NewMessage extends Omit<MessageBody, "atMs"> {
+export interface NewMessage extends Pick<MessageBody, "payload" | "details"> {
   readonly topic: string;
   /** If true, the message also replaces its topic's retained message, or removes the retained message if the payload is empty. */
   readonly isRetained: boolean;

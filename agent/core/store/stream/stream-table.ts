@@ -4,6 +4,7 @@ import { STREAM_AGE_MS, STREAM_LIMITS } from "../data/limits.ts";
 import { hexInvalidText } from "../data/row-change.ts";
 import {
   MESSAGE_BODY,
+  type MessageBody,
   type NewMessage,
   type OwnRange,
   ROWS_TOPIC,
@@ -17,7 +18,7 @@ import { USAGE_SCHEMA } from "./usage.ts";
 
 /**
  * `at` is in milliseconds since 1970. Triggers rely on its default, because SQLite's clock shows the log entry's time while they run.
- * `account` is NULL unless a device has published the message.
+ * `account` is NULL unless a device has published the message. A row change has empty `details`, unless it is the first of its transaction.
  */
 export const STREAM_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_stream (id INTEGER PRIMARY KEY, at INTEGER NOT NULL DEFAULT (round(unixepoch('subsec') * 1000)), account TEXT, topic TEXT NOT NULL, payload ANY NOT NULL, details BLOB NOT NULL DEFAULT x'') STRICT",
@@ -37,6 +38,9 @@ const TRIM_BYTES_MAX = 256 * 1024;
 
 const IS_OWN = "account IS NULL";
 const COUNT_APPENDED = `SELECT total(${SIZE}), total(iif(${IS_OWN}, ${SIZE}, 0)), max(id) FROM _trivet_stream WHERE id > ?`;
+const IS_ROW_CHANGE = `topic GLOB '${ROWS_TOPIC}*'`;
+const MARK_FIRST = `UPDATE _trivet_stream SET details = x'01' WHERE id = ? AND ${IS_ROW_CHANGE}`;
+const NO_DETAILS = new Uint8Array();
 const COUNTERS = ["revision", "compactedRevision", "unsentBytes", "outboxBytes"] as const;
 const OWN_PAGE = { limit: 1_000, bytesMax: 256 * 1024 };
 /** One read of the site's own messages searches at most this many ids, because writes wait for it. */
@@ -109,6 +113,11 @@ export class StreamTable {
     const { topic, payload, details } = message;
     const sql = "INSERT INTO _trivet_stream VALUES (NULL, ?, ?, ?, ?, ?)";
     this.#file.run(sql, [atMs, account, topic, payload, details]);
+  }
+
+  /** Records that the row changes which `settle` has not counted yet are a transaction of their own. See `MessageBody.isFirst`. */
+  markTransaction(): void {
+    this.#file.run(MARK_FIRST, [this.view.revision + 1]);
   }
 
   /** Records head office's position, which may also move back. It is null if the site sends nothing. */
@@ -266,16 +275,18 @@ export function readMessages(
   page: ChangePage,
 ): void {
   file.read(
-    `SELECT id, at, CAST(topic AS BLOB), CAST(payload AS BLOB), details, topic GLOB '${ROWS_TOPIC}*' FROM ${source}`,
+    `SELECT id, at, CAST(topic AS BLOB), CAST(payload AS BLOB), details, ${IS_ROW_CHANGE} FROM ${source}`,
     parameters,
     (row) => {
       const blob = (column: number) => row.readColumn(column) as Uint8Array;
-      const event = MESSAGE_BODY.encode({
-        atMs: Number(row.readColumn(1)),
-        payload: row.readColumn(5) === 1 ? hexInvalidText(blob(3)) : blob(3),
-        details: blob(4),
-      });
+      const stored = { atMs: Number(row.readColumn(1)), payload: blob(3), details: blob(4) };
+      const event = MESSAGE_BODY.encode(row.readColumn(5) === 1 ? toRowChange(stored) : stored);
       return page.add({ revision: Number(row.readColumn(0)), key: blob(2), event: ownBytes(event) });
     },
   );
+}
+
+function toRowChange({ atMs, payload, details }: MessageBody): MessageBody {
+  const isFirst = details.length > 0 ? true : undefined;
+  return { atMs, payload: hexInvalidText(payload), details: NO_DETAILS, isFirst };
 }
