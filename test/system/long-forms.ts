@@ -41,6 +41,7 @@ export const LONG_FORMS: Readonly<Record<string, Readonly<Record<string, number>
   "cluster/office/model": { SEEDS: 5, STEPS: 150 },
   "integration/office/model": { SEEDS: 20, STEPS: 150 },
   // All runs share one table, so each run is slower than the last.
+  "integration/office/copy-histories": { SEEDS: 150 },
   "integration/office/odd-sites": { RUNS: 1_000 },
   "cluster/life/old-cpu": { EMULATED: 1 },
   "cluster/life/startup": { CUT_STRIDE: 1 },

@@ -68,8 +68,12 @@ export interface TableState {
   toInherit?: number[] | undefined;
   /** Those that the running round has taken from there. */
   inheriting?: readonly number[] | undefined;
-  /** True if `Source.onAdded` was called since the last whole snapshot. */
-  hasAdded?: boolean;
+  /** The positions from `Source.onGuessed`. They move to `toInherit` once the snapshots of the table's parents have ended. */
+  guesses?: readonly number[] | undefined;
+  /** The position at which `Source.onAdded` was first called since the last whole snapshot. */
+  addedSince?: number | undefined;
+  /** Present if `Source.onMissedPurge` was called since the last whole snapshot. */
+  hasMissedPurge?: true | undefined;
   /** Missing unless head office is waiting for large values. They are "unavailable" if the site's release cannot send them. */
   values?: "wanted" | "unavailable" | undefined;
   /** True if the rows need a snapshot that has not begun yet. */

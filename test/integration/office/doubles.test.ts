@@ -24,6 +24,9 @@ const RETURNS = {
   "with other values": [["UPDATE sale SET cents = 0", ...EMPTY, ...refill("id, 100 << id - 1")]],
   "under other keys": [[...EMPTY, ...refill("id + 10, cents")]],
   "under other keys in a rebuild": [[COPY, "DROP TABLE sale", SALE, ...refill("id + 10, cents")]],
+  "under other keys and with other values in a rebuild": [
+    ["UPDATE sale SET cents = 0", COPY, "DROP TABLE sale", SALE, ...refill("id + 10, 100 << id - 1")],
+  ],
   "with other values after DROP TABLE": [
     ["UPDATE sale SET cents = 0", COPY, "DROP TABLE sale"],
     [SALE],
@@ -378,6 +381,26 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       await shop.execute("UPDATE sale SET cents = NULL WHERE id = 1", "DELETE FROM sale");
       await shop.execute("INSERT INTO sale VALUES (1, 5)");
       t.strictSame(await state(), ["4 605", null]);
+    });
+
+    await t.test("a sale is not taken for one that another till purges at the same time", async (t) => {
+      const { shop, state } = await open(t);
+      await shop.upgrade();
+      await shop.executeAtOnce(["DELETE FROM sale WHERE id = 2"], ["INSERT INTO sale VALUES (4, 200)"]);
+      t.strictSame(await state(), ["4 900", null]);
+      await shop.executeAtOnce(["DELETE FROM sale"], ["INSERT INTO sale VALUES (1, 100)"]);
+      t.strictSame(await state(), ["5 1000", "head office may count 1 row of sale twice"]);
+    });
+
+    await t.test("a rebuild marks only the rows that it has copied", async (t) => {
+      const { shop, state } = await open(t);
+      await shop.execute(`${series(450)} INSERT INTO sale SELECT NULL, i % 2 FROM n`);
+      await shop.settle();
+      shop.sliceMs = 0;
+      await shop.execute(`${COPY} WHERE id > 9`, "DROP TABLE sale", SALE, ...refill("id + 1000, cents"));
+      t.strictSame(await state(), ["897 1147", "head office may count 444 rows of sale twice"]);
+      await office.requestCheck(shop.site, "sale", "drop");
+      t.strictSame(await state(), ["453 925", null]);
     });
 
     await t.test("a person may keep the marked rows", async (t) => {

@@ -9,20 +9,24 @@ import { isWithin, type RowEvent, type RowVersion, type Span, type StoredRow } f
  * transaction that has deleted it, it was never purged. In any other doubtful case both rows count, and the earlier one is marked as a
  * possible *double*. That is a problem of the site until a person has said whether to keep such rows or to drop them.
  *
- * A restore may undo the return. The earlier row is then current again, and the later one, which is gone, is the double. These events keep track:
+ * A restore may undo the return. The earlier row is then current again, and one of its copies must take over its mark. These events keep track:
  *
  * - "double" is the mark. Its position is that of the transaction that has caused it.
- * - "original" replaces the mark while a restore has brought the row back without its copy.
- * - "copy" is on the later row. Its position is the birth of the earliest row that it may be a copy of.
+ * - "original" is on a row that has lost its mark in this way. It has the position of its first mark.
+ * - "returned" is the position at which that last happened.
+ * - "copy" is on the later row. Its position is the birth of the earliest row that it may be a copy of, or `ANY_AGE`.
  *
  * A migration may come between a row and its return, so only the columns that it has left alone are compared: see `isComparable`.
- * For a row that returns under another key, see `renumbered.ts`. For its children, see `inherit-marks.ts`.
+ * For a row that returns under another key, see `renumbered.ts`, and `arrivals.ts` if it comes without an insert. For its children, see
+ * `inherit-marks.ts`.
  */
 
 export const ANSWERS = ["keep", "drop"] as const;
 export type Answer = (typeof ANSWERS)[number];
 /** The condition for the marked rows. */
 export const IS_DOUBLE = "_events LIKE '%double%'";
+/** A row that came in a snapshot may be of any age, or a copy itself. */
+const ANY_AGE = 0;
 
 export function isDouble({ events }: RowVersion): boolean {
   return events.some(([kind]) => kind === "double");
@@ -33,7 +37,7 @@ export function markedAt(row: RowVersion): number | undefined {
   return positionOf(row, "double");
 }
 
-function positionOf({ events }: RowVersion, wanted: RowEvent[0]): number | undefined {
+export function positionOf({ events }: RowVersion, wanted: RowEvent[0]): number | undefined {
   return events.find(([kind]) => kind === wanted)?.[1];
 }
 
@@ -47,37 +51,46 @@ export function unmarkDouble(row: StoredRow): StoredRow {
 
 /** Notes that the `arrived` row may be the return of the `former` one. */
 export function noteCopy(arrived: StoredRow, former: RowVersion): StoredRow {
-  if (positionOf(arrived, "copy") !== undefined) return arrived;
-  // A row that came in a snapshot may be of any age, or a copy itself.
-  const born = positionOf(former, "copy") ?? (former.isExact ? former.born : 0);
+  if (isCopy(arrived)) return arrived;
+  const born = positionOf(former, "copy") ?? (former.isExact ? former.born : ANY_AGE);
   return { ...arrived, events: [...arrived.events, ["copy", born]] };
+}
+
+/** Notes that the row may be a copy, of a row that is not known. */
+export function noteCopyOfAny(row: StoredRow): StoredRow {
+  return { ...row, events: [...forgetCopy(row).events, ["copy", ANY_AGE]] };
 }
 
 export function forgetCopy(row: StoredRow): StoredRow {
   return { ...row, events: row.events.filter(([kind]) => kind !== "copy") };
 }
 
+export function isCopy(row: RowVersion): boolean {
+  return positionOf(row, "copy") !== undefined;
+}
+
 /** True if the row may be a copy of one that was born within `history`. */
 export function hasOriginalWithin(history: readonly Span[], row: RowVersion): boolean {
   const born = positionOf(row, "copy");
-  return born !== undefined && isWithin(history, born);
+  return born !== undefined && (born === ANY_AGE || isWithin(history, born));
 }
 
-/** Call this for a marked row that is in the site's data again, while the cause of its mark is not. */
-export function suspendMark(row: StoredRow): StoredRow {
-  const events = row.events
-    .filter(([kind]) => kind !== "original")
-    .map(([kind, position]): RowEvent => [kind === "double" ? "original" : kind, position]);
-  return { ...row, events };
+/** Call this for a marked row that is current again from `position` on. */
+export function returnMarked(row: StoredRow, position: number): StoredRow {
+  const firstMark = positionOf(row, "original") ?? markedAt(row) ?? position;
+  const others = unmarkDouble(row).events.filter(([kind]) => kind !== "original" && kind !== "returned");
+  return { ...row, events: [...others, ["original", firstMark], ["returned", position]] };
 }
 
-/** Call this for a row that a restore has left purged. It is marked exactly if the cause of its mark, or of its earlier one, is within `history`. */
-export function followMark(history: readonly Span[], row: StoredRow): StoredRow {
-  const marked = markedAt(row);
-  if (marked !== undefined && !isWithin(history, marked)) return suspendMark(row);
-  const transaction = positionOf(row, "original");
-  if (transaction === undefined || !isWithin(history, transaction)) return row;
-  return markDouble({ ...row, events: row.events.filter(([kind]) => kind !== "original") }, transaction);
+/** True if the row has lost its mark since `position`. */
+export function hasReturnedSince(position: number | undefined, row: RowVersion): boolean {
+  return position !== undefined && position <= (positionOf(row, "returned") ?? -1);
+}
+
+/** Undoes `returnMarked`, for a row that leaves again before a copy has taken over its mark. */
+export function markAgain(row: StoredRow): StoredRow {
+  const events = row.events.filter(([kind]) => kind !== "returned");
+  return markDouble({ ...row, events }, positionOf(row, "original") ?? row.changed);
 }
 
 /** True if the site has `sent` the values that it last had for the row. */

@@ -214,7 +214,7 @@ export class FleetTable {
     if (!source.keepsPurged || source.transaction === source.position) return;
     await this.visit(job, "digest", source, hasEntry(source), async (rows) => {
       const entries = rows.flatMap((row) => toEntries(isCurrent(row) ? "insert" : "purge", [source, row]));
-      await this.#addEntries(entries);
+      await this.addEntries(entries);
       await markPairs(this.#transaction, this, source, entries);
     });
   }
@@ -508,18 +508,19 @@ export class FleetTable {
       const last = group.at(-1)?.source;
       const entries = group.flatMap((change) => change.entries);
       if (last && (last.followsPurge || purging.has(last))) {
-        await this.#addEntries(entries);
+        await this.addEntries(entries);
         await markPairs(this.#transaction, this, last, entries);
       } else if (last && latest.includes(last)) {
         // Most transactions only insert. Of those, only a site's latest can still go on to purge.
         unpaired.push(...entries);
       }
     }
-    await this.#addEntries(unpaired);
+    await this.addEntries(unpaired);
     await forgetEarlierEntries(this.#transaction, latest);
   }
 
-  #addEntries(entries: readonly Cells[]): Promise<void> {
+  /** Writes to `trivet_purge`. */
+  addEntries(entries: readonly Cells[]): Promise<void> {
     for (const entry of entries) this.#writing.onWritten(`${entry[0]}`, entry);
     return addEntries(this.#transaction, entries);
   }

@@ -10,10 +10,11 @@ import { holds } from "./columns.ts";
 import {
   type Answer,
   forgetCopy,
-  hasOriginalWithin,
+  hasReturnedSince,
   IS_DOUBLE,
-  isDouble,
-  markDouble,
+  isCopy,
+  markAgain,
+  noteCopyOfAny,
   unmarkDouble,
 } from "./doubles.ts";
 import { type FleetTable, IS_CURRENT } from "./fleet-table.ts";
@@ -22,7 +23,7 @@ import { omittedSize } from "./omitted.ts";
 import { isRichType } from "./rich-types.ts";
 import { followEvents } from "./row-set.ts";
 import type { Source } from "./source.ts";
-import { isCurrent, isWithin, type RowVersion, type StoredRow } from "./stored-row.ts";
+import { isCurrent, isWithin, type RowVersion } from "./stored-row.ts";
 
 /** The work that goes through all rows of one site in a table. A function that takes a `Job` may be interrupted. */
 
@@ -82,10 +83,11 @@ export function indexReferences(table: FleetTable, source: Source, job: Job): Pr
 export function takeAway(table: FleetTable, source: Source, isUnknown: boolean, job: Job): Promise<void> {
   const condition = `${mayChange(source)}${isUnknown ? " OR (gone_at IS NOT NULL AND _exact = 1)" : ""}`;
   return table.rewrite(job, "leave", source, condition, (row) => {
-    const followed = followEvents(row, source.history, job.startedAt);
-    if (isCurrent(followed)) return null;
-    if (isDouble(row) && !isDouble(followed)) source.onAdded();
-    return isUnknown && followed.goneAt !== null ? { ...followed, isExact: false } : followed;
+    const left = followEvents(row, source.history, job.startedAt);
+    if (isCurrent(left)) return null;
+    const followed = hasReturnedSince(source.addedSince, row) && isCurrent(row) ? markAgain(left) : left;
+    if (!isUnknown || followed.goneAt === null) return followed;
+    return { ...(isCopy(followed) ? noteCopyOfAny(followed) : followed), isExact: false };
   });
 }
 
@@ -107,13 +109,8 @@ function mayChange({ history }: Source): string {
 }
 
 /** Removes the current rows that a snapshot did not have. The snapshot began at the position `since`. Resolves with their number. */
-export async function sweep(
-  table: FleetTable,
-  source: Source,
-  { since, mayBeRenumbered }: { readonly since: number; readonly mayBeRenumbered: boolean },
-  job: Job,
-): Promise<number> {
-  const { position, transaction, keepsPurged, history } = source;
+export async function sweep(table: FleetTable, source: Source, since: number, job: Job): Promise<number> {
+  const { position, keepsPurged, history } = source;
   const isMissing = `${IS_CURRENT} AND _changed NOT BETWEEN ${since} AND ${position}`;
   // If a restore has taken a row's key back, the row has arrived again under its earlier key.
   const hasArrivedAgain = ({ events }: RowVersion) =>
@@ -122,8 +119,7 @@ export async function sweep(
   await table.rewrite(job, "sweep", source, isMissing, (row) => {
     count += 1;
     if (!keepsPurged || hasArrivedAgain(row)) return { ...row, isDeleted: true };
-    const purged = { ...row, purgedAt: job.startedAt, changed: position };
-    return mayBeRenumbered ? markDouble(purged, transaction) : purged;
+    return { ...row, purgedAt: job.startedAt, changed: position };
   });
   return count;
 }
@@ -146,27 +142,10 @@ export async function removeRekeyed(
   await table.rewrite(job, "rekey", source, isRekeyed, (row) => ({ ...row, isDeleted: true }));
 }
 
-/**
- * Call this after the snapshot of a restore that has added rows. One that is gone since `restoredAt`, and whose insert head office has never
- * seen, may be among them under another key. So may a copy of an earlier row, whichever restore has taken it away.
- * If the key's columns have changed, `removeRekeyed` has decided for the rows that have them all.
- */
-export function doubtGone(table: FleetTable, source: Source, restoredAt: string, job: Job): Promise<void> {
-  const { hasNewKey, layout, position, history } = source;
-  const mayBeDouble = (row: StoredRow): boolean =>
-    row.isExact
-      ? hasOriginalWithin(history, row)
-      : !hasNewKey || !layout.key.every((column) => row.values.has(column));
-  const condition = `gone_at >= '${restoredAt}' OR (gone_at IS NOT NULL AND _exact = 1 AND _events LIKE '%copy%')`;
-  return table.rewrite(job, "doubt", source, condition, (row) =>
-    mayBeDouble(row) ? markDouble(row, position) : null,
-  );
-}
-
 /** Does what a person wants with the rows that are marked as doubles. */
 export function settle(table: FleetTable, source: Source, answer: Answer, job: Job): Promise<void> {
   return table.rewrite(job, "settle", source, IS_DOUBLE, (row) => ({
-    // Otherwise `doubtGone` would ask again about a gone copy.
+    // Otherwise `markArrivals` would ask again about a gone copy.
     ...unmarkDouble(row.goneAt === null ? row : forgetCopy(row)),
     isDeleted: answer === "drop",
   }));

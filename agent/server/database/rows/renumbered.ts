@@ -23,13 +23,19 @@ type Op = "purge" | "insert";
 
 /** Returns no entry if the row has nothing but its key. */
 export function toEntries(op: Op, [source, row]: Sourced): readonly Cells[] {
+  const hasOthers = row.values.keys().some((column) => !source.layout.key.includes(column));
+  return hasOthers ? [toEntry(op, source, row)] : [];
+}
+
+/** Returns a row of `trivet_purge`. */
+export function toEntry(op: string, source: Source, row: RowVersion): Cells {
   const { site, table, transaction, layout } = source;
-  const others = [...row.values].filter(([column]) => !layout.key.includes(column));
-  if (others.length === 0) return [];
-  const compared = others.filter(([column]) => isComparable(source, column, transaction));
+  const compared = [...row.values].filter(
+    ([column]) => !layout.key.includes(column) && isComparable(source, column, transaction),
+  );
   const text = JSON.stringify(compared.toSorted(([one], [other]) => (one < other ? -1 : 1)));
   const digest = hash("sha256", text, "base64url").slice(0, 22);
-  return [[site, table, `${transaction}`, digest, op, `${row.born}`, row.key]];
+  return [site, table, `${transaction}`, digest, op, `${row.born}`, row.key];
 }
 
 export async function addEntries({ queryEach }: Transaction, entries: readonly Cells[]): Promise<void> {
@@ -119,6 +125,7 @@ function isNewSale(source: Source, former: RowVersion, arrived: RowVersion): boo
     .some(({ parent, columns }) => source.isKept(parent) && columns.some(differs));
 }
 
-function ownOf({ site, table, transaction }: Source): string {
+/** Returns the condition for the entries of the source's transaction. */
+export function ownOf({ site, table, transaction }: Source): string {
   return `site = ${quoteText(site)} AND name = ${quoteText(table)} AND began = ${transaction}`;
 }

@@ -3,7 +3,6 @@ import type { PlainValue, RowChange } from "../../../core/store/data/row-change.
 import type { RowKey } from "../keys/row-key.ts";
 import { checkUnique, displace, displaceOrphans, moveChildren, shownIn } from "../keys/substitutes.ts";
 import {
-  followMark,
   isDouble,
   isJustPurged,
   isUnchanged,
@@ -11,8 +10,8 @@ import {
   markedAt,
   mayHaveReturned,
   noteCopy,
+  returnMarked,
   type Sourced,
-  suspendMark,
   unmarkDouble,
 } from "./doubles.ts";
 import type { Source } from "./source.ts";
@@ -57,8 +56,7 @@ export function followEvents(row: StoredRow, history: readonly Span[], now: stri
     return { ...row, goneAt: row.goneAt ?? now };
   const purge = positionOf("purged");
   const purgedAt = purge === undefined ? null : (row.purgedAt ?? now);
-  const followed = { ...row, events, goneAt: null, purgedAt, changed: purge ?? row.changed };
-  return purge === undefined ? followed : followMark(history, followed);
+  return { ...row, events, goneAt: null, purgedAt, changed: purge ?? row.changed };
 }
 
 /** Returns a row that has no key and no values yet. */
@@ -122,6 +120,8 @@ export class RowSet {
     const found = this.#find(source, key);
     // The row is here under its earlier key, and the end of the snapshot will delete it.
     if (found.length === 0 && source.hasNewKey && source.keepsPurged) source.onLost();
+    const isUnknown = this.#with(source.site, key.text).length === 0;
+    if (isUnknown && source.keepsPurged && source.since < source.position) source.onMissedPurge();
     for (const row of found) this.#remove(source, row);
   }
 
@@ -259,7 +259,7 @@ export class RowSet {
     { shown, formerKey, before, earliest = before, mayBeReused }: Claim,
   ): void {
     if (isDouble(row)) {
-      Object.assign(row, suspendMark(row));
+      Object.assign(row, returnMarked(row, source.position));
       source.onAdded();
     }
     const holders = this.#holdersOf(row);

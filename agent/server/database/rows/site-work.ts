@@ -72,6 +72,7 @@ export class SiteWork {
       isBlank: this.batch.ancestors?.length === 0,
       isRestoring: restoredAt !== null,
       knowsAllRows: state.followed?.wasComplete === true && !state.hasNewKey,
+      addedSince: state.addedSince,
       hasNewKey: state.hasNewKey,
       isKept: (other) => this.#keptTables.has(other),
       isSure: (other) => this.#keptTables.has(other) && !this.stream.stateOf(other).doubles,
@@ -80,8 +81,14 @@ export class SiteWork {
         state.doubles = (state.doubles ?? 0) + change;
         if (change > 0) this.#noteMarked(state, row);
       },
-      onAdded() {
-        state.hasAdded = true;
+      onAdded: () => {
+        state.addedSince ??= this.positionOf(id);
+      },
+      onGuessed(transaction) {
+        state.guesses = [...new Set([...(state.guesses ?? []), transaction])];
+      },
+      onMissedPurge() {
+        state.hasMissedPurge = true;
       },
       onRepaired() {
         if (check !== null) check.repaired += 1;

@@ -31,6 +31,8 @@ export interface Source {
   readonly isRestoring: boolean;
   /** True if head office had all of the site's rows before the last restore, under the keys that they have now. */
   readonly knowsAllRows: boolean;
+  /** See `TableState.addedSince`. */
+  readonly addedSince: number | undefined;
   /** See `TableState.hasNewKey`. */
   readonly hasNewKey: boolean;
   /** True if head office keeps that table's purged rows. */
@@ -43,6 +45,10 @@ export interface Source {
   readonly onDoubles: (change: number, row: StoredRow) => void;
   /** Called if a row has arrived without its insert, or if a restore has brought back a marked one. */
   readonly onAdded: () => void;
+  /** Called with the position of a mark for which no row with the same values was found. */
+  readonly onGuessed: (transaction: number) => void;
+  /** Called if the site has purged a row that the running snapshot had yet to bring. */
+  readonly onMissedPurge: () => void;
   /** Called if a snapshot message has added or corrected a row. */
   readonly onRepaired: () => void;
   /** Called if a value is missing from its column, so that a sum would be wrong. */

@@ -9,7 +9,7 @@ export function isWithin(history: readonly Span[], position: number): boolean {
 }
 
 /** The kinds of events that `doubles.ts` describes. Unlike the others, they also count outside the site's history. */
-export const MARKS = ["double", "original", "copy"] as const;
+export const MARKS = ["double", "original", "returned", "copy"] as const;
 
 /** A row's event at a position. The event counts only while the site's history includes that position. */
 export type RowEvent = readonly [

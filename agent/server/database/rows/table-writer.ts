@@ -8,6 +8,7 @@ import { cascade } from "../keys/cascade.ts";
 import { Spellings } from "../keys/spellings.ts";
 import type { SiteEvent } from "../schema.ts";
 import type { SiteStream, TableState } from "../site-stream.ts";
+import { markArrivals } from "./arrivals.ts";
 import { tableNameOf } from "./columns.ts";
 import { FleetTable } from "./fleet-table.ts";
 import { inheritMarks } from "./inherit-marks.ts";
@@ -15,7 +16,7 @@ import { Job } from "./job.ts";
 import { exchangeValues } from "./large-values.ts";
 import { giveUp, HELP, type OpenTables } from "./open-tables.ts";
 import { parseChange } from "./parse-change.ts";
-import { computeChecksums, doubtGone, fill, refit, removeRekeyed, sweep } from "./passes.ts";
+import { computeChecksums, fill, refit, removeRekeyed, sweep } from "./passes.ts";
 import { declaredFor, findQuestion } from "./questions.ts";
 import {
   Layout,
@@ -74,7 +75,7 @@ export class TableWriter {
     /** The number of row changes that came just before, in the same transaction. */
     let run = 0;
     for (const [nth, message] of messages.entries()) {
-      if (message.at !== messages[nth - 1]?.at) run = 0;
+      if (message.isFirst || message.at !== messages[nth - 1]?.at) run = 0;
       // A reader must not see a sale without its lines, so only a large transaction is split.
       const mayPause = nth > 0 && (run === 0 || run >= PAGE_ROWS);
       if (mayPause && this.#tables.isOverdue()) return messages.slice(nth);
@@ -226,20 +227,19 @@ export class TableWriter {
     await this.#tables.flush();
     // Under a new key, each old row has arrived again. Keeping it as purged would count it twice.
     const keepsPurged = source.keepsPurged && !hasNewKey;
-    // If some rows have come and others have left without a message, they may be the same rows under other keys.
-    const mayBeRenumbered = keepsPurged && state.hasAdded === true;
-    const removed = await sweep(
-      table,
-      // The site has lost these rows with the reset, and their children too.
-      { ...source, keepsPurged, transaction: snapshot.transaction ?? source.transaction },
-      { since: work.positionOf(since), mayBeRenumbered },
-      job,
-    );
+    // The site has lost these rows with the reset, and their children too.
+    const atReset = { ...source, keepsPurged, transaction: snapshot.transaction ?? source.transaction };
+    const removed = await sweep(table, atReset, work.positionOf(since), job);
     // These rows have passed for current until now, so they have not followed a parent that was displaced meanwhile.
     state.isAmbiguous ||= keepsPurged && removed > 0 && state.sinceReset === "keys reused";
-    if (hasNewKey && restoredAt !== null) await removeRekeyed(table, source, restoredAt, job);
-    if (restoredAt !== null && (hasNewKey || mayBeRenumbered))
-      await doubtGone(table, source, restoredAt, job);
+    // The missed row may be one of the tombstones under another key, and may have been inserted again since.
+    if (state.hasMissedPurge && (removed > 0 || restoredAt !== null)) source.onLost();
+    const hasUndoneKey = hasNewKey && restoredAt !== null;
+    if (hasUndoneKey) await removeRekeyed(table, source, restoredAt, job);
+    // If some rows have come and others have left without a message, they may be the same rows under other keys.
+    const { addedSince } = state;
+    if (addedSince !== undefined && (keepsPurged || hasUndoneKey))
+      await markArrivals(this.#tables.transaction, table, atReset, { addedSince, restoredAt }, job);
     await refit(table, source, job);
     if (job.isInterrupted) return;
     Object.assign(state, {
@@ -248,7 +248,8 @@ export class TableWriter {
       sinceReset: null,
       failures: 0,
       hasNewKey: false,
-      hasAdded: false,
+      addedSince: undefined,
+      hasMissedPurge: undefined,
       restoredAt: null,
     });
     if (rows > 0)
