@@ -64,6 +64,12 @@ interface Node extends Core {
 }
 
 /**
+ * A dependency on a service that may start after its user. It returns null until then, and for good if this box does not run that service.
+ * No order avoids this, because the fleet, Kubernetes and the backups each need the other two.
+ */
+type StartedLater<Started> = () => Started | null;
+
+/**
  * Starts the services in order. They are closed in the opposite order. A service that this box does not use is null, and its code is not
  * loaded. Each service's name is its key in the node's presence and in `/status`.
  */
@@ -83,31 +89,37 @@ export async function startServices(core: Core): Promise<void> {
     ...context,
     clock: node.cluster.membership.clusterClock,
   });
-  // Earlier services use these later ones. They get a function, which returns null until the later service has started.
-  const later: Later = {
-    api: () => api,
-    kubernetes: () => kubernetes,
-    backups: () => backups,
-    directoryBackups: () => directoryBackups,
-  };
+  // Each of these is needed by a service that starts before it. That one gets a `StartedLater`.
   let api: ApiServer | null = null;
   let kubernetes: KubernetesBox | null = null;
   let backups: SiteBackups | null = null;
   let directoryBackups: DirectoryBackups | null = null;
 
-  const updates = await add("update", (context) => installUpdates(context, node, later));
-  const fleet = await add("fleet", (context) => followFleet(context, node, updates, later));
+  const updates = await add("update", (context) =>
+    installUpdates(context, node, { kubernetes: () => kubernetes }),
+  );
+  const fleet = await add("fleet", (context) =>
+    followFleet(context, node, {
+      updates,
+      api: () => api,
+      kubernetes: () => kubernetes,
+      backups: () => backups,
+      directoryBackups: () => directoryBackups,
+    }),
+  );
   const server = await add("api", (context) => serveApi(context, node));
   api = server;
   await add("maintenance", (context) => serveMaintenance(context, node));
   await add("logs", (context) => serveLogs(context, node, fleet));
   await add("etcd", (context) => serveEtcd(onClusterTime(context), node));
-  const failover = await add("failover", (context) => runFailover(context, node, later));
+  const failover = await add("failover", (context) =>
+    runFailover(context, node, { kubernetes: () => kubernetes }),
+  );
   const broker = await add(DEVICES, (context) => serveDevices(onClusterTime(context), node, fleet));
   await add("sweeper", (context) => sweepSessions(onClusterTime(context), node, broker));
   // Kubernetes reserves the ports that the agent listens on by now, so every service with a listener belongs above this line.
   kubernetes = await add("kubernetes", (context) =>
-    runKubernetes(context, node, { api: server, failover, updates, fleet, later }),
+    runKubernetes(context, node, { api: server, failover, updates, fleet, backups: () => backups }),
   );
   await add("kubernetes cleanup", (context) => retireKubernetes(context, node));
   directoryBackups = await add("backup directory", (context) => writeBackups(onClusterTime(context), node));
@@ -118,7 +130,9 @@ export async function startServices(core: Core): Promise<void> {
   const awaitingRepository = scope.child();
   const startUploads = async (): Promise<void> => {
     if (settings.backupTo === null && !fleet.enrolment?.backups.url) return;
-    backups = await add("backups", (context) => uploadBackups(onClusterTime(context), node, fleet, later));
+    backups = await add("backups", (context) =>
+      uploadBackups(onClusterTime(context), node, { fleet, kubernetes: () => kubernetes }),
+    );
     void awaitingRepository.close();
   };
   await awaitingRepository.every(REPOSITORY_POLL_MS, startUploads, "now").idle();
@@ -128,13 +142,6 @@ export async function startServices(core: Core): Promise<void> {
     metrics: (text) => addBoxMetrics(text, scoreCard.measures),
   });
   services.add("time zone", new ClusterTimeZone({ objects, live, logger }));
-}
-
-interface Later {
-  readonly api: () => ApiServer | null;
-  readonly kubernetes: () => KubernetesBox | null;
-  readonly backups: () => SiteBackups | null;
-  readonly directoryBackups: () => DirectoryBackups | null;
 }
 
 async function openShared(core: Core): Promise<Node> {
@@ -156,7 +163,12 @@ async function openShared(core: Core): Promise<Node> {
   };
 }
 
-function installUpdates(context: Context, node: Node, { kubernetes }: Later): UpdateService {
+interface UpdateDependencies {
+  /** Drains the box before an update. */
+  readonly kubernetes: StartedLater<KubernetesBox>;
+}
+
+function installUpdates(context: Context, node: Node, { kubernetes }: UpdateDependencies): UpdateService {
   const { nodeId, clusterId, status } = node;
   const { settings, live, manager, services, restart } = node.agent;
   const { objects, database } = node.cluster.datastore;
@@ -179,7 +191,20 @@ function installUpdates(context: Context, node: Node, { kubernetes }: Later): Up
   });
 }
 
-function followFleet(context: Context, node: Node, updates: UpdateService, later: Later): FleetService {
+interface FleetDependencies {
+  /** Installs the software that the documents name. */
+  readonly updates: UpdateService;
+  /** Serves the operators' tunnels. */
+  readonly api: StartedLater<ApiServer>;
+  /** Runs the apps, serves tunnels, and locks out revoked people. */
+  readonly kubernetes: StartedLater<KubernetesBox>;
+  /** The site's report has the time of the newest backup of either kind. */
+  readonly backups: StartedLater<SiteBackups>;
+  readonly directoryBackups: StartedLater<DirectoryBackups>;
+}
+
+function followFleet(context: Context, node: Node, dependencies: FleetDependencies): FleetService {
+  const { updates, api, kubernetes, backups, directoryBackups } = dependencies;
   const { nodeId, clusterId, access } = node;
   const { settings, live, manager } = node.agent;
   const { directory, keys } = node.own;
@@ -198,23 +223,23 @@ function followFleet(context: Context, node: Node, updates: UpdateService, later
     stream: datastore.stream,
     clusterClock: membership.clusterClock,
     serveApi: (socket, operator) => {
-      const api = later.api();
-      if (api === null) socket.destroy();
-      else api.acceptTunnel(socket, operator);
+      const server = api();
+      if (server === null) socket.destroy();
+      else server.acceptTunnel(socket, operator);
     },
     connectKubernetes: async ({ who, role }) => {
-      const kubernetes = later.kubernetes();
-      if (kubernetes !== null) return kubernetes.connectAs(who, role);
+      const box = kubernetes();
+      if (box !== null) return box.connectAs(who, role);
       throw new TrivetError(
         "kubernetes-api",
         `${settings.name} does not run Kubernetes. Try another box with --node.`,
       );
     },
-    onRevoked: () => later.kubernetes()?.reconcileSoon(),
+    onRevoked: () => kubernetes()?.reconcileSoon(),
     remoteAccess: settings.remoteAccess,
     tunnelBytesPerS: () => settings.tunnelBytesPerS,
     clusterKeyId: () => keys.idInUse,
-    backupMs: () => Math.max(later.backups()?.newestMs ?? 0, later.directoryBackups()?.newestMs ?? 0),
+    backupMs: () => Math.max(backups()?.newestMs ?? 0, directoryBackups()?.newestMs ?? 0),
     nodeName: settings.name,
     updates,
     apply: async (wanted) => {
@@ -240,7 +265,7 @@ function followFleet(context: Context, node: Node, updates: UpdateService, later
         objects: datastore.objects,
         sql: datastore.sql,
         bus: node.network.bus,
-        kubernetes: later.kubernetes,
+        kubernetes,
       });
     },
   });
@@ -368,7 +393,16 @@ function sweepSessions(context: Context, node: Node, broker: DeviceBroker | null
   });
 }
 
-async function runFailover(context: Context, node: Node, { kubernetes }: Later): Promise<Failover | null> {
+interface FailoverDependencies {
+  /** Has the pods that the lease covers. */
+  readonly kubernetes: StartedLater<KubernetesBox>;
+}
+
+async function runFailover(
+  context: Context,
+  node: Node,
+  { kubernetes }: FailoverDependencies,
+): Promise<Failover | null> {
   const { nodeId, clusterId, status, kubernetesMode } = node;
   const { settings } = node.agent;
   if (settings.siteAddress === null && (kubernetesMode === "off" || kubernetesMode === "absent")) return null;
@@ -386,16 +420,23 @@ async function runFailover(context: Context, node: Node, { kubernetes }: Later):
   });
 }
 
+interface KubernetesDependencies {
+  /** Serves SQL to the pods, and has the metrics to export. */
+  readonly api: ApiServer;
+  /** Has the lease that lets pods run. */
+  readonly failover: Failover | null;
+  /** Says when to keep pods off this box. */
+  readonly updates: UpdateService;
+  /** Has the site's credentials, and the revoked people. */
+  readonly fleet: FleetService;
+  /** Has the repository for the volumes' backups. */
+  readonly backups: StartedLater<SiteBackups>;
+}
+
 async function runKubernetes(
   context: Context,
   node: Node,
-  {
-    api,
-    failover,
-    updates,
-    fleet,
-    later,
-  }: { api: ApiServer; failover: Failover | null; updates: UpdateService; fleet: FleetService; later: Later },
+  { api, failover, updates, fleet, backups }: KubernetesDependencies,
 ): Promise<KubernetesBox | null> {
   if (node.kubernetesMode !== "on" || failover === null) return null;
   const { nodeId, clusterId, status } = node;
@@ -421,7 +462,7 @@ async function runKubernetes(
     readMetrics: api.readMetrics,
     enrolment: () => fleet.enrolment,
     revokedPeople: () => fleet.revokedPeople,
-    backups: () => (later.backups()?.hasRepository ? later.backups() : null),
+    backups: () => (backups()?.hasRepository ? backups() : null),
     announceName: (name) => discovery.announceName(name),
   });
 }
@@ -454,11 +495,17 @@ async function writeBackups(context: Context, node: Node): Promise<DirectoryBack
   });
 }
 
+interface BackupDependencies {
+  /** Has the credentials for the repository, and the apps' namespaces. */
+  readonly fleet: FleetService;
+  /** Has the objects and volumes to back up and to restore. */
+  readonly kubernetes: () => KubernetesBox | null;
+}
+
 async function uploadBackups(
   context: Context,
   node: Node,
-  fleet: FleetService,
-  { kubernetes }: Later,
+  { fleet, kubernetes }: BackupDependencies,
 ): Promise<SiteBackups> {
   const { nodeId, clusterId, status, scratch } = node;
   const { data } = node.own;
