@@ -23,7 +23,7 @@ import {
   type SignedJson,
 } from "../../protocol/keys/signature.ts";
 import { followSuccessions } from "../../protocol/keys/succession.ts";
-import { appTexts } from "./apps.ts";
+import { appTexts } from "./program-files.ts";
 
 /** The fleet's document is processed first, since it may introduce the keys that sign the site's document. */
 const NAMES: readonly DocumentName[] = ["fleet", "site"];

@@ -85,7 +85,7 @@ export class Cure {
   }
 
   async #start(path: string): Promise<void> {
-    // `FleetSite` reports a site file that it needs and cannot read.
+    // `SiteEnrolment` reports a site file that it needs and cannot read.
     const text = await readFile(path, "utf8").catch(() => null);
     const { scope, logger } = this.#options;
     try {

@@ -112,16 +112,16 @@ export class FleetService implements Service {
   }
 
   presence(): NodeFleetStatus | null {
-    return this.#site?.nodeStatus ?? null;
+    return this.#site?.reporter.nodeStatus ?? null;
   }
 
   status(): FleetStatus | null {
     const site = this.#site;
-    return site?.report ? { ...site.report, isLinked: site.isLinked } : null;
+    return site?.report ? { ...site.report, isLinked: site.reporter.isLinked } : null;
   }
 
   problems(): readonly Problem[] {
-    return this.#site?.problems ?? [];
+    return this.#site?.reporter.problems ?? [];
   }
 
   async lookFor(nodeId: string): Promise<string | null> {
@@ -137,14 +137,15 @@ export class FleetService implements Service {
   decrypt(kind: string, body: Uint8Array): string | null {
     const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
     if (!text.includes('"sealed"')) return null;
-    if (this.#site?.isEnrolled) return this.#site.decryptApp(text);
+    if (this.#site?.enrolment) return this.#site.decryptApp(text);
     throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
   }
 
   /** Enrols the site with a file from `trivet site create`. `fault` says why the site cannot connect to the broker, or is null. */
   async #join(siteFile: string): Promise<{ readonly joined: true; readonly fault: string | null }> {
-    const site = await this.#load();
-    return { joined: true, fault: await site.linkFault(await site.join(siteFile)) };
+    const { enroller } = await this.#load();
+    const joinId = await enroller.join(siteFile);
+    return { joined: true, fault: await enroller.linkFault(joinId) };
   }
 
   async #load(): Promise<FleetSite> {

@@ -7,7 +7,7 @@ import { ARCHITECTURE, checkOrder, type Installed } from "../../protocol/artifac
 import { parseChannel } from "../../protocol/documents/channel-document.ts";
 import { desiredState } from "../../protocol/documents/desired-state.ts";
 import { type ChangeProblemId, changeProblem } from "../../protocol/reports/change-problems.ts";
-import type { SiteFleet } from "../fleet/fleet-site.ts";
+import type { SiteFleet } from "../fleet/fleet-documents.ts";
 import type { BoxReport } from "../kubernetes/report.ts";
 import type { CachedFile } from "./artifact-cache.ts";
 import { planMinorUpgrade } from "./readiness.ts";

@@ -4,7 +4,7 @@ import type { Problem } from "../../core/status/problems.ts";
 import type { Service } from "../../core/status/service.ts";
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import type { Rule } from "../../protocol/documents/fleet-document.ts";
-import type { SiteFleet } from "../fleet/fleet-site.ts";
+import type { SiteFleet } from "../fleet/fleet-documents.ts";
 import type { NodeUpdates, UpdateReport } from "./report.ts";
 import type { Updater, UpdaterOptions } from "./updater.ts";
 
@@ -40,7 +40,7 @@ export class UpdateService implements Service {
     return this.#records.all?.size === 0 ? false : (this.#updater?.isCordoned ?? null);
   }
 
-  /** See `FleetSiteOptions`. */
+  /** See `FleetDocumentsOptions`. */
   follow(fleet: SiteFleet | null): Promise<void> {
     this.#fleet = fleet;
     return this.#refresh();

@@ -18,7 +18,7 @@ import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { listPresent } from "../../protocol/artifacts/artifact-policy.ts";
 import { changeProblem } from "../../protocol/reports/change-problems.ts";
-import type { SiteFleet } from "../fleet/fleet-site.ts";
+import type { SiteFleet } from "../fleet/fleet-documents.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import { ArtifactCache } from "./artifact-cache.ts";
 import { pollChannel } from "./channel.ts";

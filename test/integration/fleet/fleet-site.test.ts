@@ -100,7 +100,7 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
     operators: [operator.publicKey.export({ type: "spki", format: "pem" })],
     identity: identity.export({ type: "pkcs8", format: "pem" }),
   };
-  await site.join(JSON.stringify(enrolment));
+  await site.enroller.join(JSON.stringify(enrolment));
   const reconcile = (leader: string | null): void =>
     site.reconcile({
       nodeId: "n1",
@@ -110,11 +110,11 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
       agent: "",
       problems: [],
       boxes: [],
-      statuses: new Map([["n1", site.nodeStatus]]),
+      statuses: new Map([["n1", site.reporter.nodeStatus]]),
     });
   await until("it belongs to the fleet", DEADLINE_MS, async () => {
     reconcile("n1");
-    return site.nodeStatus?.isLinked === true ? true : null;
+    return site.reporter.nodeStatus?.isLinked === true ? true : null;
   });
   return { client, objects, site, reconcile };
 }
@@ -141,7 +141,9 @@ t.test("a site in its fleet", async (t) => {
     await publish(client, { version: 2 });
     await until("version 2 is being processed", DEADLINE_MS, async () =>
       versionOf() === 2 ||
-      site.nodeStatus?.problems.some(({ text }) => /2 is not newer than the site's version 3/.test(text))
+      site.reporter.nodeStatus?.problems.some(({ text }) =>
+        /2 is not newer than the site's version 3/.test(text),
+      )
         ? true
         : null,
     );
@@ -150,7 +152,7 @@ t.test("a site in its fleet", async (t) => {
     t.equal(site.report?.state, "applying", "a refusal does not hide that");
     finish(["backup-dir"]);
     await until("it reports what is pending", DEADLINE_MS, async () =>
-      site.nodeStatus?.problems.some(
+      site.reporter.nodeStatus?.problems.some(
         ({ id, subject }) => id === "a-change-is-incomplete" && subject === "settings/backup-dir",
       )
         ? true
@@ -161,7 +163,9 @@ t.test("a site in its fleet", async (t) => {
   await t.test("an oversized message counts only against its own topic", async (t) => {
     const { client, site } = await start(t, async () => []);
     const refused = () =>
-      site.nodeStatus?.problems.flatMap(({ id, subject }) => (id === "a-document-is-refused" ? subject : []));
+      site.reporter.nodeStatus?.problems.flatMap(({ id, subject }) =>
+        id === "a-document-is-refused" ? subject : [],
+      );
     const untilRefused = (name: string) =>
       until(`${name} is refused`, DEADLINE_MS, async () => refused()?.includes(name) || null);
     await publish(client, { version: 1 });
@@ -176,7 +180,10 @@ t.test("a site in its fleet", async (t) => {
 
     await client.publishAsync(TOPICS.site, large, { qos: 1 });
     await untilRefused("site");
-    t.match(site.nodeStatus?.problems.at(-1)?.text, /^site refused: .* exceeds the limit of 65536 bytes/);
+    t.match(
+      site.reporter.nodeStatus?.problems.at(-1)?.text,
+      /^site refused: .* exceeds the limit of 65536 bytes/,
+    );
     await client.publishAsync(TOPICS.site, "", { qos: 1 });
     await until(
       "deleting it ends the refusal",
@@ -215,12 +222,12 @@ t.test("a site in its fleet", async (t) => {
     const enrolment = objects.bodyOf("enrolment") ?? "";
     await damage("enrolment");
     await untilState("failed");
-    await site.join(enrolment);
+    await site.enroller.join(enrolment);
     await untilState("applied");
 
     const certificate = { chain: "none", key: "none" };
     for (const wrong of [{ certificate }, { authorities: "ca.pem" }])
-      await t.rejects(site.join(JSON.stringify({ ...JSON.parse(enrolment), ...wrong })), {
+      await t.rejects(site.enroller.join(JSON.stringify({ ...JSON.parse(enrolment), ...wrong })), {
         code: "enrolment-unusable",
       });
   });
@@ -283,13 +290,13 @@ t.test("a site in its fleet", async (t) => {
     const enrolment = () => JSON.parse(objects.bodyOf("enrolment") ?? "{}");
     const { mosquitto, client } = await serve(old);
     const { url } = mosquitto;
-    await site.join(
+    await site.enroller.join(
       JSON.stringify({ ...enrolment(), broker: url, password: "pw", authorities: old.certificate }),
     );
 
     await publish(client, { version: 1, broker: { url, authorities: next.certificate } });
     await untilSite("it reports that these would lock it out", () =>
-      site.nodeStatus?.problems.some(
+      site.reporter.nodeStatus?.problems.some(
         ({ subject, text }) => /broker/.test(subject) && /certificate/.test(text),
       ),
     );

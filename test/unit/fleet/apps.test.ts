@@ -3,7 +3,7 @@ import { chmod, readdir, stat } from "node:fs/promises";
 import t from "tap";
 import type { Enrolment } from "../../../agent/protocol/documents/enrolment.ts";
 import { sealValue } from "../../../agent/protocol/documents/fleet-document.ts";
-import { appTexts, storeApps, writeAppFiles } from "../../../agent/services/fleet/apps.ts";
+import { appTexts, storeApps, writeAppFiles } from "../../../agent/services/fleet/program-files.ts";
 
 const enrolment = {
   fleet: "shop",
