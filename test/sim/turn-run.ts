@@ -1,3 +1,4 @@
+import type { RecordStore } from "../../agent/core/datastore/json-record.ts";
 import type { StoredObject } from "../../agent/core/store/data/objects.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { InstallerClient } from "../../agent/services/update/installer-client.ts";
@@ -6,7 +7,6 @@ import {
   parseState,
   type Release,
   type SiteState,
-  type StateStore,
 } from "../../agent/services/update/site-state.ts";
 import {
   advance,
@@ -246,7 +246,7 @@ class TurnBox {
   }
 }
 
-function storeOf(site: Site, ask: <T>(act: () => T) => Promise<T>): StateStore {
+function storeOf(site: Site, ask: <T>(act: () => T) => Promise<T>): RecordStore {
   return {
     get: () => ask(() => ({ revision: site.revision, object: site.object })),
     write: ([write]) =>

@@ -39,7 +39,14 @@ import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../fleet/apps-
 import { CATALOG, FLEET_OBJECTS } from "../fleet/fleet-objects.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import { AppController } from "./site/app-controller.ts";
-import { APP_KIND, parseState, revisionOf, type SiteApp, TIMEOUT_MS } from "./site/app-state.ts";
+import {
+  APP_KIND,
+  type AppState,
+  parseState,
+  revisionOf,
+  type SiteApp,
+  TIMEOUT_MS,
+} from "./site/app-state.ts";
 import { findProblems, summarize } from "./site/app-status.ts";
 import type { AppAccess } from "./site/app-tokens.ts";
 import { Downloads, type NodeApps, RELEASE_KIND, shortHash } from "./site/downloads.ts";
@@ -297,7 +304,7 @@ export class SiteApps implements AppsLink {
     ];
     this.#apps = Object.entries(this.#catalog?.apps ?? {}).map(([name, entry]) => {
       const bytes = stored.get(`document.${name}`);
-      const state = parseState(stored.get(`state.${name}`));
+      const state = this.#parseState(name, stored.get(`state.${name}`));
       const document: AppDocument | undefined = bytes && parseAppDocument(bytes);
       const target = document && targetOf(document, enrolment.site);
       const seen = bytes
@@ -322,6 +329,16 @@ export class SiteApps implements AppsLink {
         return TICK_MS;
       },
     );
+  }
+
+  /** One malformed state must not stop the agent. The app stays as it is, because its controller rereads the state before it acts. */
+  #parseState(app: string, body: Uint8Array | undefined): AppState {
+    try {
+      return parseState(body);
+    } catch (reason) {
+      this.#options.logger.log("error", "Cannot read the state of an app.", { app, reason });
+      return parseState(undefined);
+    }
   }
 
   #reconcile(): void {

@@ -1,14 +1,15 @@
 import type { Settings } from "../../core/config/settings.ts";
+import type { RecordStore } from "../../core/datastore/json-record.ts";
 import { readTrust } from "../../protocol/artifacts/artifact-policy.ts";
 import { parseChannel } from "../../protocol/documents/channel-document.ts";
 import { DOCUMENT_BYTES_MAX, refused } from "../../protocol/documents/fleet-document.ts";
 import { formatVersion } from "../../protocol/documents/format-version.ts";
 import { findSigners, verifySigned } from "../../protocol/keys/signature.ts";
 import { openUrl, type WebContext } from "../../protocol/link/web.ts";
-import { changeState, type StateStore } from "./site-state.ts";
+import { changeState } from "./site-state.ts";
 
 interface ChannelOptions extends WebContext {
-  readonly objects: StateStore;
+  readonly objects: RecordStore;
   readonly settings: Pick<Settings, "artifactKeys" | "updateChannel">;
 }
 

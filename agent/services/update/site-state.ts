@@ -1,6 +1,5 @@
-import { isDeepStrictEqual } from "node:util";
-import { type ObjectsService, retryConflict } from "../../core/datastore/objects-service.ts";
-import { parseJsonObject } from "../../platform/encoding/codec.ts";
+import { object, parse } from "../../core/config/schema.ts";
+import { JsonRecord, type RecordStore } from "../../core/datastore/json-record.ts";
 import type { SoftwareEntry } from "../../protocol/documents/fleet-document.ts";
 
 /** The site-wide state of updates. It is one object in the store, which boxes change by compare-and-swap. */
@@ -46,43 +45,41 @@ export interface Failure {
   readonly why: string;
 }
 
-export type StateStore = Pick<ObjectsService, "get" | "write">;
+const NAME = "state";
+const EMPTY: SiteState = { turn: null, failures: [], channel: null };
+const RECORD = new JsonRecord<SiteState>({
+  kind: "update",
+  timeoutMs: 10_000,
+  absent: EMPTY,
+  defaults: EMPTY,
+  check: (found, refuse) => parse(object({}), found, refuse),
+});
 
-const KEY = { kind: "update", namespace: "", name: "state" };
-const TIMEOUT_MS = 10_000;
 /** Only the newest `FAILURES_MAX` failures are kept. Once a failure is dropped, its release is tried again if it is still wanted. */
 const FAILURES_MAX = 20;
 const WHY_LENGTH_MAX = 400;
 
-/** Parses the stored state. Unlike a codec, it keeps unknown fields, because old and new agents both write the state during an update. */
+/** This and the next three functions are the methods of `JsonRecord`, for the site's only state. */
 export function parseState(body: Uint8Array | undefined): SiteState {
-  return {
-    turn: null,
-    failures: [],
-    channel: null,
-    ...parseJsonObject(body ?? ""),
-  };
+  return body === undefined ? EMPTY : RECORD.parse(body);
 }
 
-/** Reads the current state. This and the next two functions reject as `ObjectsService` does. */
-export async function readState(objects: StateStore): Promise<{ state: SiteState; revision: number }> {
-  const { object } = await objects.get(KEY, { level: "linearizable", timeoutMs: TIMEOUT_MS });
-  return { state: parseState(object?.body), revision: object?.revision ?? 0 };
+export async function readState(objects: RecordStore): Promise<{ state: SiteState; revision: number }> {
+  const { value, revision } = await RECORD.read(objects, NAME);
+  return { state: value, revision };
 }
 
 /** Replaces the state if it is still at `revision`, and resolves with the new revision. */
-export async function writeState(objects: StateStore, state: SiteState, revision: number): Promise<number> {
-  const write = { kind: "put", key: KEY, revision, body: Buffer.from(JSON.stringify(state)) } as const;
-  return (await objects.write([write], { timeoutMs: TIMEOUT_MS })).revision;
+export async function writeState(objects: RecordStore, state: SiteState, revision: number): Promise<number> {
+  const written = await RECORD.write(objects, NAME, { value: state, revision });
+  return written.revision;
 }
 
-/** Applies `change` to the current state, and writes the result if it differs. Retries after a conflict. */
-export function changeState(objects: StateStore, change: (state: SiteState) => SiteState): Promise<void> {
-  return retryConflict(async () => {
-    const { state, revision } = await readState(objects);
-    const next = change(state);
-    if (!isDeepStrictEqual(next, state)) await writeState(objects, next, revision);
-  });
+export async function changeState(
+  objects: RecordStore,
+  change: (state: SiteState) => SiteState,
+): Promise<void> {
+  await RECORD.change(objects, NAME, change);
 }
 
 export function findFailure({ failures }: SiteState, { sha256, attempt = 1 }: Wanted): Failure | undefined {

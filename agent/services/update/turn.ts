@@ -1,3 +1,4 @@
+import type { RecordStore } from "../../core/datastore/json-record.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
 import { errorTraits } from "../../platform/errors.ts";
@@ -10,7 +11,6 @@ import {
   type Release,
   readState,
   type SiteState,
-  type StateStore,
   type Turn,
   withFailure,
   writeState,
@@ -48,7 +48,7 @@ export interface TurnInstaller {
 export interface TurnOptions extends Pick<Context, "clock" | "random" | "logger"> {
   readonly nodeId: string;
   readonly nodeName: string;
-  readonly objects: StateStore;
+  readonly objects: RecordStore;
   readonly installer: TurnInstaller;
   /** True for the releases of `installer`. A turn for any other release belongs to another instance of `Turns` on this box. */
   readonly isOwn: (release: Release) => boolean;

@@ -1,11 +1,12 @@
 import { t } from "tap";
 import { describePatches } from "../../../agent/cli/format-status.ts";
+import type { RecordStore } from "../../../agent/core/datastore/json-record.ts";
 import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import type { StoredObject } from "../../../agent/core/store/data/objects.ts";
 import type { Installed } from "../../../agent/protocol/artifacts/artifact-policy.ts";
 import { planUpdates } from "../../../agent/services/update/plan.ts";
 import { buildUpdateReport, NO_UPDATES } from "../../../agent/services/update/report.ts";
-import { parseState, type Release, type StateStore } from "../../../agent/services/update/site-state.ts";
+import { parseState, type Release } from "../../../agent/services/update/site-state.ts";
 import { advance, newTransaction } from "../../../agent/services/update/transaction.ts";
 import { type Candidate, Turns } from "../../../agent/services/update/turn.ts";
 import { BY_ROOT, MANIFEST } from "../../harness/fleet/sample-release.ts";
@@ -80,7 +81,7 @@ t.test("patches that wait for a mirror are tried rarely, and hold back no other 
 
   const clock = new ManualClock();
   let object: StoredObject | null = null;
-  const objects: StateStore = {
+  const objects: RecordStore = {
     get: async () => ({ object, revision: 1 }),
     write: async ([write]) => {
       if (write?.kind === "put")

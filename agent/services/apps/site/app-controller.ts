@@ -1,3 +1,4 @@
+import type { RecordStore } from "../../../core/datastore/json-record.ts";
 import { findRestoreMark, type RestoreMark } from "../../../core/datastore/restore-mark.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { randomHex } from "../../../platform/random.ts";
@@ -10,14 +11,7 @@ import { type Release, type ReleaseId, releaseFailed } from "../../../protocol/a
 import type { KubeClient } from "../../kubernetes/node/kube-client.ts";
 import { Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { AppObjects, pathsWithout, withHashes } from "./app-objects.ts";
-import {
-  changeState,
-  isSameRevision,
-  type Revision,
-  type SiteApp,
-  type StateStore,
-  type Trouble,
-} from "./app-state.ts";
+import { changeState, isSameRevision, type Revision, type SiteApp, type Trouble } from "./app-state.ts";
 import { type AppAccess, isDenied } from "./app-tokens.ts";
 import { Installation } from "./installation.ts";
 import { pruneRestored } from "./inventory.ts";
@@ -29,7 +23,7 @@ const INVENTORY_MS = 30_000;
 const SALT_BYTES = 16;
 
 export interface AppControllerOptions extends Context {
-  readonly objects: StateStore;
+  readonly objects: RecordStore;
   readonly access: AppAccess;
   /** Returns this box's client while it runs Kubernetes' controllers, and otherwise null. */
   readonly client: () => KubeClient | null;

@@ -1,60 +1,67 @@
 import { isDeepStrictEqual } from "node:util";
-import { type ObjectsService, retryConflict } from "../../../core/datastore/objects-service.ts";
-import { parseJsonObject } from "../../../platform/encoding/codec.ts";
+import * as v from "valibot";
+import { object, type Parsed, parse, record } from "../../../core/config/schema.ts";
+import { JsonRecord, type RecordStore } from "../../../core/datastore/json-record.ts";
 import type { Target } from "../../../protocol/apps/app-document.ts";
 import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
-import type { ReleaseId } from "../../../protocol/apps/release.ts";
 
 /** The objects of this kind are `sealing-keys`, and for each app `document.APP` and `state.APP`. */
 export const APP_KIND = "app";
 export const TIMEOUT_MS = 10_000;
 
 /** All that determines an app's objects at one site. A change of any field is installed, verified and rolled back like a release. */
-export interface Revision extends Target {
-  readonly release: ReleaseId;
-  readonly labels: Readonly<Record<string, string>>;
-}
+const REVISION = object({
+  /** A `ReleaseId`. */
+  release: object({ sha256: v.string(), bytes: v.number(), number: v.number(), origin: v.number() }),
+  labels: record(v.string(), v.string()),
+  /** See `Target`. */
+  restart: v.number(),
+  attempt: v.number(),
+});
+export type Revision = Parsed<typeof REVISION>;
 
 /** What is wrong with an app. */
-export interface Trouble {
+const TROUBLE = object({
   /** It quotes no value and no log line, and stays the same while the cause does. */
-  readonly reason: string;
+  reason: v.string(),
   /** Messages, events and log lines. */
-  readonly evidence?: string;
+  evidence: v.exactOptional(v.string()),
   /** True if a box that is down may be the cause. */
-  readonly isExcused?: boolean;
-}
+  isExcused: v.exactOptional(v.boolean()),
+});
+export type Trouble = Parsed<typeof TROUBLE>;
 
 /** What a site has done about one app. One box at a time writes it, and the next one continues from it. */
-export interface AppState {
+const APP_STATE = object({
   /** The last revision that became ready, and the Unix time in milliseconds at which it did. */
-  readonly good: Revision | null;
-  readonly readyMs: number;
+  good: v.nullable(REVISION),
+  readyMs: v.number(),
   /** What has gone wrong with `good` since then. */
-  readonly trouble: Trouble | null;
+  trouble: v.nullable(TROUBLE),
   /** The revision that the site has given up on. */
-  readonly failure: (Trouble & { readonly revision: Revision }) | null;
+  failure: v.nullable(object({ ...TROUBLE.entries, revision: REVISION })),
   /** The last crash, `trouble` or `failure`, which stays when that is over. `atMs` is a Unix time just after it began. */
-  readonly incident: (Trouble & { readonly release: number; readonly atMs: number }) | null;
+  incident: v.nullable(object({ ...TROUBLE.entries, release: v.number(), atMs: v.number() })),
   /** Why the wanted revision cannot be installed yet. */
-  readonly wait: { readonly reason: string; readonly revision: Revision } | null;
+  wait: v.nullable(object({ reason: v.string(), revision: REVISION })),
   /** The error that has kept the site from changing the app for a while. */
-  readonly obstacle: Trouble | null;
+  obstacle: v.nullable(TROUBLE),
   /** Null unless Kubernetes may have objects of another revision than `good`. `hooks` counts the hooks that have completed. */
-  readonly begun: { readonly revision: Revision; readonly hooks: number } | null;
+  begun: v.nullable(object({ revision: REVISION, hooks: v.number() })),
   /** The upgrade hooks of `good`, which `trivet restore` names before it asks. */
-  readonly hooks: readonly string[];
+  hooks: v.array(v.string()),
   /** The revision of the last `RestoreMark` that has been dealt with. */
-  readonly restored: number;
+  restored: v.number(),
   /** Why the upgrade hooks have failed after that restore. */
-  readonly unmigrated: Trouble | null;
+  unmigrated: v.nullable(TROUBLE),
   /** The API paths of all objects that the app may have created. */
-  readonly objects: readonly string[];
+  objects: v.array(v.string()),
   /** The API paths of the app's claims that have had a volume. */
-  readonly volumes: readonly string[];
+  volumes: v.array(v.string()),
   /** A random key for the hashes in annotations, which would otherwise let a reader guess a weak password. */
-  readonly salt: string;
-}
+  salt: v.string(),
+});
+export type AppState = Parsed<typeof APP_STATE>;
 
 /** One app as this site knows it. */
 export interface SiteApp {
@@ -64,8 +71,6 @@ export interface SiteApp {
   /** Null if the site should not have the app. */
   readonly wanted: Revision | null;
 }
-
-export type StateStore = Pick<ObjectsService, "get" | "write">;
 
 const EMPTY: AppState = {
   good: null,
@@ -84,8 +89,17 @@ const EMPTY: AppState = {
   unmigrated: null,
 };
 
+const RECORD = new JsonRecord<AppState>({
+  kind: APP_KIND,
+  timeoutMs: TIMEOUT_MS,
+  absent: EMPTY,
+  defaults: EMPTY,
+  check: (found, refuse) => parse(APP_STATE, found, refuse),
+});
+
+/** Throws like `JsonRecord.parse`. */
 export function parseState(body: Uint8Array | undefined): AppState {
-  return { ...EMPTY, ...parseJsonObject(body ?? "") };
+  return body === undefined ? EMPTY : RECORD.parse(body);
 }
 
 /** Returns the revision that the site should run, or null if it should not have the app. `version` is the `rankOf` the document. */
@@ -110,21 +124,11 @@ export function isSameRevision(
   return isDeepStrictEqual(one ?? null, other ?? null);
 }
 
-/** Applies `change` to the current state, writes the result if it differs, and resolves with it. Rejects as `ObjectsService` does. */
+/** Replaces the fields that `change` returns. See `JsonRecord.change`. */
 export function changeState(
-  objects: StateStore,
+  objects: RecordStore,
   app: string,
   change: (state: AppState) => Partial<AppState>,
 ): Promise<AppState> {
-  const key = { kind: APP_KIND, namespace: "", name: `state.${app}` };
-  return retryConflict(async () => {
-    const { object } = await objects.get(key, { level: "linearizable", timeoutMs: TIMEOUT_MS });
-    const state = parseState(object?.body);
-    const text = JSON.stringify({ ...state, ...change(state) });
-    if (text !== JSON.stringify(state))
-      await objects.write([{ kind: "put", key, revision: object?.revision ?? 0, body: Buffer.from(text) }], {
-        timeoutMs: TIMEOUT_MS,
-      });
-    return JSON.parse(text);
-  });
+  return RECORD.change(objects, `state.${app}`, (state) => ({ ...state, ...change(state) }));
 }

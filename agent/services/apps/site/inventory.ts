@@ -1,6 +1,7 @@
+import type { RecordStore } from "../../../core/datastore/json-record.ts";
 import type { KubeClient, KubeObject } from "../../kubernetes/node/kube-client.ts";
 import { AppObjects, pathsWithout } from "./app-objects.ts";
-import { changeState, type SiteApp, type StateStore } from "./app-state.ts";
+import { changeState, type SiteApp } from "./app-state.ts";
 import type { AppAccess } from "./app-tokens.ts";
 
 const NAMESPACE = "trivet";
@@ -16,7 +17,7 @@ interface Inventory extends KubeObject {
  * the copies up to date. Rejects as `KubeClient` or `ObjectsService` does.
  */
 export async function pruneRestored(
-  { admin, objects, access }: { admin: KubeClient; objects: StateStore; access: AppAccess },
+  { admin, objects, access }: { admin: KubeClient; objects: RecordStore; access: AppAccess },
   apps: readonly SiteApp[],
 ): Promise<void> {
   const all = await admin.list<Inventory>(

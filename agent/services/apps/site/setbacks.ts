@@ -1,11 +1,12 @@
+import type { RecordStore } from "../../../core/datastore/json-record.ts";
 import type { Context } from "../../../platform/async/context.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
 import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
 import { REPORT_DELAY_MS } from "../../kubernetes/node/reconciler.ts";
-import { changeState, type Revision, type SiteApp, type StateStore } from "./app-state.ts";
+import { changeState, type Revision, type SiteApp } from "./app-state.ts";
 
 interface SetbacksOptions extends Pick<Context, "clock" | "logger"> {
-  readonly objects: StateStore;
+  readonly objects: RecordStore;
 }
 
 /** Records a controller's errors in the apps' state, so that head office sees why the site makes no progress. */

@@ -1,4 +1,5 @@
 import { readFile } from "node:fs/promises";
+import type { RecordStore } from "../../../core/datastore/json-record.ts";
 import type { SqlService } from "../../../core/datastore/sql-service.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { REASON_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
@@ -7,13 +8,7 @@ import { type Place, ruleMatches } from "../../../protocol/documents/desired-sta
 import type { WebOptions } from "../../../protocol/link/web.ts";
 import { Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { ArtifactCache, type CacheOptions } from "../../update/artifact-cache.ts";
-import {
-  changeState,
-  isSameRevision,
-  type Revision,
-  type SiteApp,
-  type StateStore,
-} from "../site/app-state.ts";
+import { changeState, isSameRevision, type Revision, type SiteApp } from "../site/app-state.ts";
 import { locate } from "../site/downloads.ts";
 import { Setbacks } from "../site/setbacks.ts";
 import { areInEffect, type WantedTable } from "./guards.ts";
@@ -24,7 +19,7 @@ import { TableCopy } from "./table-copy.ts";
 const CHECK_MS = 5_000;
 
 export interface TableControllerOptions extends Omit<CacheOptions, "peers" | "method"> {
-  readonly objects: StateStore;
+  readonly objects: RecordStore;
   readonly sql: SqlService;
   /** See `AppsInput.hasUplink`. */
   readonly hasUplink: () => boolean;

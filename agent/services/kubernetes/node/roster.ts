@@ -1,53 +1,69 @@
 import type { KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
+import * as v from "valibot";
 import { DEFAULT_RANGES } from "../../../core/config/address-range.ts";
-import { type ObjectsService, retryConflict } from "../../../core/datastore/objects-service.ts";
+import { object, type Parsed, parse, record } from "../../../core/config/schema.ts";
+import { JsonRecord, type RecordStore } from "../../../core/datastore/json-record.ts";
 import { type ClusterKeys, provisionalKey } from "../../../core/security/keys/cluster-keys.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { deriveSecret, KubernetesAuthority } from "../../../protocol/kubernetes/authority.ts";
 import { bridgeAddressOf, type Ranges, SUBNET_MAX } from "../box-layout.ts";
-import type { AuthorityCertificates, BoxPlace } from "../box-spec.ts";
+import type { BoxPlace } from "../box-spec.ts";
 import { findSkew } from "../versions.ts";
+
+/** A key that encrypts Kubernetes Secrets; see `SecretKeys`. */
+const STORED_KEY = object({
+  id: v.string(),
+  /** The key, encrypted under the CA's secret, in base64. */
+  encrypted: v.string(),
+  /** True once an operator has the key as a recovery key. */
+  isExported: v.boolean(),
+});
+export type StoredKey = Parsed<typeof STORED_KEY>;
+
+/** It begins with the fields of a `BoxPlace`. */
+const ROSTER_BOX = object({
+  name: v.string(),
+  address: v.string(),
+  subnet: v.number(),
+  /** The TCP ports that the box's agent listens on. */
+  ports: v.array(v.number()),
+  /** The minor version of its Kubernetes. A box starts Kubernetes only once this is set; see `withBox`. */
+  minor: v.exactOptional(v.number()),
+  /** Set if Kubernetes was turned off on this box, so that its Node gets deleted. */
+  isRetired: v.exactOptional(v.literal(true)),
+  /** The box's setting `addons`, if it is set. */
+  addons: v.exactOptional(v.array(v.string())),
+});
+
+/** The `AuthorityCertificates`, and the id of their authority. */
+const AUTHORITY = object({
+  id: v.string(),
+  root: v.string(),
+  frontProxy: v.string(),
+  crossSigned: v.array(v.string()),
+});
 
 /**
  * The boxes that run Kubernetes and their certificate authority, stored as one JSON object in Trivet's replicated store. Each box writes
  * its own entry by compare-and-swap, so no two get the same name or subnet. The box that runs the controllers removes entries.
  */
-export interface Roster {
+const ROSTER = object({
   /** Keyed by Trivet's node ID. */
-  readonly boxes: Readonly<Record<string, RosterBox>>;
+  boxes: record(v.string(), ROSTER_BOX),
   /** The CA certificates. They are stored, not re-created, because signatures vary and Kubernetes copies the CA into every namespace. */
-  readonly authority: (AuthorityCertificates & { readonly id: string }) | null;
+  authority: v.nullable(AUTHORITY),
   /** The ranges that all boxes use; see `withRanges`. */
-  readonly ranges: Ranges;
+  ranges: object({ pods: v.string(), services: v.string() }),
   /** The choices of `trivet addon`: true for an add-on that was enabled, and false for one that was disabled. */
-  readonly addons: Readonly<Record<string, boolean>>;
-  readonly secretKeys: readonly StoredKey[];
+  addons: record(v.string(), v.boolean()),
+  secretKeys: v.array(STORED_KEY),
   /** Set for good once all boxes have encrypted their pod traffic; see `PodEncryption`. */
-  readonly isEncryptionRequired?: true;
-}
+  isEncryptionRequired: v.exactOptional(v.literal(true)),
+});
+export type Roster = Parsed<typeof ROSTER>;
 
-/** A key that encrypts Kubernetes Secrets; see `SecretKeys`. */
-export interface StoredKey {
-  readonly id: string;
-  /** The key, encrypted under the CA's secret, in base64. */
-  readonly encrypted: string;
-  /** True once an operator has the key as a recovery key. */
-  readonly isExported: boolean;
-}
-
-interface RosterBox extends BoxPlace {
-  /** The TCP ports that the box's agent listens on. */
-  readonly ports: readonly number[];
-  /** The minor version of its Kubernetes. A box starts Kubernetes only once this is set; see `withBox`. */
-  readonly minor?: number;
-  /** Set if Kubernetes was turned off on this box, so that its Node gets deleted. */
-  readonly isRetired?: true;
-  /** The box's setting `addons`, if it is set. */
-  readonly addons?: readonly string[];
-}
-
-export const ROSTER_KEY = { kind: "kubernetes", namespace: "", name: "roster" } as const;
+export const ROSTER_KEY = { kind: "kubernetes", name: "roster" } as const;
 export const EMPTY_ROSTER: Roster = {
   boxes: {},
   authority: null,
@@ -56,7 +72,14 @@ export const EMPTY_ROSTER: Roster = {
   secretKeys: [],
 };
 
-const TIMEOUT_MS = 5_000;
+/** It has no `defaults`, or an unreadable roster would pass for an empty one, and the site would lose the keys to its Secrets. */
+const RECORD = new JsonRecord<Roster>({
+  kind: ROSTER_KEY.kind,
+  timeoutMs: 5_000,
+  absent: EMPTY_ROSTER,
+  check: (found, refuse) => parse(ROSTER, found, refuse),
+});
+
 /** How many cross-signed CA certificates to keep. A pod that never rereads `ca.crt` keeps working for this many cluster key rotations. */
 const CROSS_SIGNED_MAX = 8;
 /** The number of CA secrets to remember: the one for the current cluster key, and a few earlier ones. */
@@ -65,20 +88,12 @@ const NAME_LENGTH_MAX = 63;
 const ID_DIGITS = 6;
 
 export function parseRoster({ body }: { readonly body: Uint8Array }): Roster {
-  return JSON.parse(Buffer.from(body).toString());
+  return RECORD.parse(body);
 }
 
-/** Applies `change` to the latest roster, and writes the result if it differs. Rejects as `ObjectsService` does. */
-export function changeRoster(objects: ObjectsService, change: (roster: Roster) => Roster): Promise<void> {
-  return retryConflict(async () => {
-    const { object } = await objects.get(ROSTER_KEY, { level: "weak", timeoutMs: TIMEOUT_MS });
-    const before = object === null ? EMPTY_ROSTER : parseRoster(object);
-    const after = change(before);
-    if (after === before) return;
-    const body = Buffer.from(JSON.stringify(after));
-    const put = { kind: "put", key: ROSTER_KEY, body, revision: object?.revision ?? 0 } as const;
-    await objects.write([put], { timeoutMs: TIMEOUT_MS });
-  });
+/** See `JsonRecord.change`. */
+export async function changeRoster(objects: RecordStore, change: (roster: Roster) => Roster): Promise<void> {
+  await RECORD.change(objects, ROSTER_KEY.name, change);
 }
 
 /** True if Kubernetes may have run on some box. It cannot start without the CA. */

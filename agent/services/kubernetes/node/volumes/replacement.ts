@@ -1,5 +1,7 @@
-import { isDeepStrictEqual } from "node:util";
-import { type ObjectsService, retryConflict } from "../../../../core/datastore/objects-service.ts";
+import * as v from "valibot";
+import { object, type Parsed, parse } from "../../../../core/config/schema.ts";
+import { JsonRecord, type RecordStore } from "../../../../core/datastore/json-record.ts";
+import { isJsonObject } from "../../../../platform/encoding/codec.ts";
 import type { Backup } from "../../../../protocol/backups/backup.ts";
 import { claimsOf, type Pod } from "../move-pods.ts";
 import {
@@ -13,6 +15,26 @@ import {
 } from "./local-path.ts";
 
 /**
+ * - `removed`: the box has left the cluster.
+ * - `outage`: the box has been out of service for longer than `trivet/restore-after`.
+ * - `missing`: the box lacks the copy, as it may after Kubernetes' objects have been restored.
+ * - `request`: a person has asked.
+ */
+type Cause = "removed" | "outage" | "missing" | "request";
+
+const ITEM = object({
+  claim: v.string(),
+  /** The names of the old copy and of the new one. */
+  from: v.string(),
+  to: v.string(),
+  /** Null until a backup has been picked. A newer build may know other kinds of source. */
+  source: v.nullable(v.custom<Source>(isJsonObject)),
+  /** The PersistentVolume, saved before step 4 deletes it. From then on, the replacement cannot simply be dropped. */
+  saved: v.exactOptional(v.custom<Volume>(isJsonObject)),
+});
+export type Item = Parsed<typeof ITEM>;
+
+/**
  * A replacement gives some volumes new data, usually on another box. It is one object in Trivet's store, so any box can continue it.
  *
  * 1. It is opened by a person, or because the volumes' box is lost.
@@ -23,62 +45,40 @@ import {
  *
  * No step touches an old copy. A copy that no PersistentVolume refers to is "set aside": no pod can mount it, and nothing backs it up.
  */
-export interface Replacement {
+const REPLACEMENT = object({
   /** The name of its object, which is that of its first volume. */
-  readonly name: string;
-  /**
-   * - `removed`: the box has left the cluster.
-   * - `outage`: the box has been out of service for longer than `trivet/restore-after`.
-   * - `missing`: the box lacks the copy, as it may after Kubernetes' objects have been restored.
-   * - `request`: a person has asked.
-   */
-  readonly cause: "removed" | "outage" | "missing" | "request";
+  name: v.string(),
+  /** A newer build may know other causes. */
+  cause: v.custom<Cause>((found) => typeof found === "string"),
   /** The volumes of one pod change together, or the pod would see two different moments, or need two boxes. */
-  readonly items: readonly Item[];
+  items: v.array(ITEM),
   /** The box for the new copies. It is null until step 2 is done. */
-  readonly nodeId: string | null;
+  nodeId: v.nullable(v.string()),
   /** Why the last attempt has failed, as a clause. */
-  readonly obstacle: string | null;
-}
-
-export interface Item {
-  readonly claim: string;
-  /** The names of the old copy and of the new one. */
-  readonly from: string;
-  readonly to: string;
-  /** Null until a backup has been picked. */
-  readonly source: Source | null;
-  /** The PersistentVolume, saved before step 4 deletes it. From then on, the replacement cannot simply be dropped. */
-  readonly saved?: Volume;
-}
+  obstacle: v.nullable(v.string()),
+});
+export type Replacement = Parsed<typeof REPLACEMENT>;
 
 export const REPLACEMENT_KIND = "volume";
-const TIMEOUT = { timeoutMs: 10_000 };
+
+const RECORD = new JsonRecord<Replacement | null>({
+  kind: REPLACEMENT_KIND,
+  timeoutMs: 10_000,
+  absent: null,
+  check: (found, refuse) => parse(REPLACEMENT, found, refuse),
+});
 
 export function parseReplacement({ body }: { readonly body: Uint8Array }): Replacement {
-  return JSON.parse(Buffer.from(body).toString());
+  return RECORD.parse(body);
 }
 
-/** Applies `change` to the latest state, and resolves with the result. Null stands for no object. Rejects as `ObjectsService` does. */
+/** Null stands for no object. See `JsonRecord.change`. */
 export function changeReplacement(
-  objects: Pick<ObjectsService, "get" | "write">,
+  objects: RecordStore,
   name: string,
   change: (present: Replacement | null) => Replacement | null,
 ): Promise<Replacement | null> {
-  const key = { kind: REPLACEMENT_KIND, namespace: "", name };
-  return retryConflict(async () => {
-    const { object } = await objects.get(key, { level: "linearizable", ...TIMEOUT });
-    const before = object && parseReplacement(object);
-    const after = change(before);
-    if (isDeepStrictEqual(after, before)) return after;
-    const target = { key, revision: object?.revision ?? 0 };
-    const body = Buffer.from(JSON.stringify(after));
-    await objects.write(
-      [after === null ? { kind: "delete", ...target } : { kind: "put", ...target, body }],
-      TIMEOUT,
-    );
-    return after;
-  });
+  return RECORD.change(objects, name, change);
 }
 
 /** Identifies what is to be done, whatever the progress. */
