@@ -231,7 +231,7 @@ const FOLDERS = {
       ...["core/startup/live-settings.ts", "core/security/access-tokens.ts", "services/failover"],
       ...["core/membership", "core/status", "core/datastore", "core/replica", "core/bus", "platform"],
     ],
-    packages: ["node:*"],
+    packages: ["node:*", "valibot"],
   },
   "services/apps": {
     layers: ["site", "tables", "site-apps.ts"],

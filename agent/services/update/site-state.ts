@@ -1,49 +1,60 @@
-import { object, parse } from "../../core/config/schema.ts";
+import * as v from "valibot";
+import { object, type Parsed, parse } from "../../core/config/schema.ts";
 import { JsonRecord, type RecordStore } from "../../core/datastore/json-record.ts";
 import type { SoftwareEntry } from "../../protocol/documents/fleet-document.ts";
-
-/** The site-wide state of updates. It is one object in the store, which boxes change by compare-and-swap. */
-export interface SiteState {
-  /** Null while no box has the turn. */
-  readonly turn: Turn | null;
-  /** Oldest first. */
-  readonly failures: readonly Failure[];
-  /** The newest signed file of the site's channel, and the URL that it came from. */
-  readonly channel: { readonly url: string; readonly file: string } | null;
-}
 
 /** A software entry from a fleet, site or channel document, together with its name. */
 export interface Wanted extends SoftwareEntry {
   readonly name: string;
 }
 
-/** A software entry, with the version and release number from its artifact's manifest. */
-export interface Release extends Wanted {
-  readonly version: string;
-  readonly number: number;
-}
+/** A `Wanted` entry, with the version and release number from its artifact's manifest. */
+const RELEASE = object({
+  name: v.string(),
+  from: v.string(),
+  sha256: v.string(),
+  bytes: v.number(),
+  attempt: v.optional(v.number()),
+  version: v.string(),
+  number: v.number(),
+});
+export type Release = Parsed<typeof RELEASE>;
 
 /** The name of the release in a turn that restarts the agent for new settings. No software can have this name. */
 export const SETTINGS_RELEASE = "(settings)";
 
-export interface Turn {
+const TURN = object({
   /** Identifies the turn. The installer's transaction gets the same id. */
-  readonly id: string;
-  readonly nodeId: string;
+  id: v.string(),
+  nodeId: v.string(),
   /** The name of the box that has the turn. */
-  readonly node: string;
-  readonly release: Release;
+  node: v.string(),
+  release: RELEASE,
   /** True if the box's Kubernetes node must be drained. The node then stays cordoned until the turn ends. */
-  readonly drain: boolean;
-  readonly step: "preparing" | "installing";
-}
+  drain: v.boolean(),
+  /** A newer build may know other steps. */
+  step: v.custom<"preparing" | "installing">((found) => typeof found === "string"),
+});
+export type Turn = Parsed<typeof TURN>;
 
-export interface Failure {
-  readonly release: Release;
+const FAILURE = object({
+  release: RELEASE,
   /** The name of the box on which the release failed. */
-  readonly node: string;
-  readonly why: string;
-}
+  node: v.string(),
+  why: v.string(),
+});
+export type Failure = Parsed<typeof FAILURE>;
+
+/** The site-wide state of updates. It is one object in the store, which boxes change by compare-and-swap. */
+const SITE_STATE = object({
+  /** Null while no box has the turn. */
+  turn: v.nullable(TURN),
+  /** Oldest first. */
+  failures: v.array(FAILURE),
+  /** The newest signed file of the site's channel, and the URL that it came from. */
+  channel: v.nullable(object({ url: v.string(), file: v.string() })),
+});
+export type SiteState = Parsed<typeof SITE_STATE>;
 
 const NAME = "state";
 const EMPTY: SiteState = { turn: null, failures: [], channel: null };
@@ -52,7 +63,7 @@ const RECORD = new JsonRecord<SiteState>({
   timeoutMs: 10_000,
   absent: EMPTY,
   defaults: EMPTY,
-  check: (found, refuse) => parse(object({}), found, refuse),
+  check: (found, refuse) => parse(SITE_STATE, found, refuse),
 });
 
 /** Only the newest `FAILURES_MAX` failures are kept. Once a failure is dropped, its release is tried again if it is still wanted. */
