@@ -92,7 +92,10 @@ export const SECTIONS: readonly HelpSection[] = [
       updateCommand,
     ],
   },
-  { title: "Security", commands: [keyCommand, tokenCommand(exclusively(createDeviceToken)), grantCommand] },
+  {
+    title: "Security",
+    commands: [keyCommand, tokenCommand((args) => exclusively(() => createDeviceToken(args))), grantCommand],
+  },
   {
     title: "Run by systemd and hooks",
     isHidden: true,

@@ -247,6 +247,11 @@ export function parseChoice<const Word extends string>(
   throw new UsageError(`--${name}: found ${JSON.stringify(text)}, but it must be ${allowed}`);
 }
 
+/** Returns the items of a flag whose values are comma-separated lists. */
+export function parseCommaList(args: ParsedArguments, name: string): readonly string[] {
+  return args.list(name).flatMap((items) => items.split(","));
+}
+
 /** Throws a `UsageError` if one of the flags `names` was given. `what` is the thing that they do not apply to, such as "a join token". */
 export function refuseFlags(args: ParsedArguments, names: readonly string[], what: string): void {
   const given = names.find(args.has);

@@ -20,6 +20,7 @@ import {
   type Trust,
   type Vouched,
 } from "../protocol/keys/succession.ts";
+import { parseConnection } from "../server/fleet/connection-flags.ts";
 import type { FleetBroker } from "../server/fleet/fleet-broker.ts";
 import { FLEET_FILE, type Fleet, knownFleet, writeFleet } from "../server/fleet/fleet-file.ts";
 import { findOfficeLogin, publicPem, withBroker } from "../server/fleet/with-broker.ts";
@@ -57,7 +58,7 @@ export async function rekeyFleet(args: ParsedArguments): Promise<void> {
   if (which === "ca") return rekeyServer(args);
   if (which === "sealing") return rekeySealing(args);
   if (which === "grant" || which === "artifact")
-    return withBroker(args, (broker) => succeed(which, broker, args));
+    return withBroker(parseConnection(args), (broker) => succeed(which, broker, args));
   throw new UsageError(
     `Cannot replace ${JSON.stringify(which)}: choose grant, artifact, sealing or ca. For the fleet key, use trivet fleet publish --new-key`,
   );
@@ -71,7 +72,11 @@ async function succeed(
 ): Promise<void> {
   const { fleet } = broker;
   const { path, findKept } = SIGNING_KEYS[which];
-  const { key: fleetKey } = readSigners(args, fleet, { fleet: fleet.fleet, version: 1 });
+  const { key: fleetKey } = readSigners(
+    { keyFile: args.text("key"), newKeyFile: args.text("new-key") },
+    fleet,
+    { fleet: fleet.fleet, version: 1 },
+  );
   if (!existsSync(path))
     throw new UsageError(
       `There is no ${path}, and the sites accept a new key only if the old one has signed it`,
@@ -160,7 +165,7 @@ async function readPublishedManifests(
 async function readArtifact({ from, sha256 }: SoftwareEntry, fleet: Fleet, args: ParsedArguments) {
   const name = basename(decodeURIComponent(new URL(from).pathname));
   const repository = fleet.hasServer
-    ? new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), args)
+    ? new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), parseConnection(args))
     : null;
   const file =
     repository?.urlOf({ sha256 }) === from

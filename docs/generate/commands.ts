@@ -12,7 +12,7 @@ import {
 import { formatSynopsis } from "../../agent/cli/help-text.ts";
 import { SECTIONS } from "../../agent/commands.ts";
 import { REMOTE_FLAGS } from "../../agent/desk/remote/run-at-sites.ts";
-import { LOGIN_FLAGS } from "../../agent/server/fleet/with-broker.ts";
+import { LOGIN_FLAGS } from "../../agent/server/fleet/connection-flags.ts";
 import { code, codeBlock, joinPage, sentence } from "./markdown.ts";
 import { markdownTable, type ReferencePage } from "./page.ts";
 

@@ -85,7 +85,7 @@ export function key(args: ParsedArguments): Promise<void> {
       fleet.hasServer ? COPY_SERVER : "Also remove its logins from your broker and your registry.",
     ]);
   };
-  return withSession(args, act, asOperator(fleet, artifactKeyFlag().read(args)));
+  return withSession(args, act, asOperator(fleet, artifactKeyFlag().read(args.text("key"))));
 }
 
 function readLimits({ name, entry: { team, tables } }: PublishedApp, args: ParsedArguments) {
@@ -187,7 +187,7 @@ export function rekeySealing(args: ParsedArguments): Promise<void> {
       ...secrets.map((line) => `    ${line}`),
     ]);
   };
-  return withSession(args, act, asOperator(fleet, artifactKeyFlag("artifact-key").read(args)));
+  return withSession(args, act, asOperator(fleet, artifactKeyFlag("artifact-key").read()));
 }
 
 async function listSecrets(app: PublishedApp): Promise<readonly string[]> {

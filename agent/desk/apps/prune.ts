@@ -1,5 +1,6 @@
 import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
 import { count } from "../../platform/text/count.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { knownFleet } from "../../server/fleet/fleet-file.ts";
 import { findOfficeLogin } from "../../server/fleet/with-broker.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
@@ -29,7 +30,7 @@ export function prune(args: ParsedArguments): Promise<void> {
     for (const tag of unused) await repository.remove(tag);
     return unused.length;
   };
-  const shipper = asOperator(fleet, artifactKeyFlag("artifact-key").read(args));
+  const shipper = asOperator(fleet, artifactKeyFlag("artifact-key").read());
   return withSession(
     args,
     async (session) => {
@@ -45,7 +46,7 @@ export function prune(args: ParsedArguments): Promise<void> {
       const documents = await session.broker.documents(["", ...session.broker.sites]);
       const used = [...documents.values()].flatMap(listSoftware).map(({ sha256 }) => sha256);
       const artifacts = await pruneOne(
-        new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), args),
+        new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), parseConnection(args)),
         used,
       );
       printResult(args, { releases, artifacts }, [

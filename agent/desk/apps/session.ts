@@ -16,6 +16,7 @@ import { formatKeyLine, keyOfLine, parseTrustedKey } from "../../protocol/keys/s
 import { followSuccessions } from "../../protocol/keys/succession.ts";
 import type { BrokerUrl } from "../../protocol/link/broker-url.ts";
 import { fleetTopics } from "../../protocol/link/topics.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import { FLEET_FILE } from "../../server/fleet/fleet-file.ts";
 import { Copy } from "../../server/fleet/published.ts";
@@ -35,7 +36,7 @@ export function withSession<T>(
   return shipper.withLogin((login) =>
     withBrokerLogin(
       () => login,
-      args,
+      parseConnection(args),
       async (broker) => act(await new Session({ shipper, broker, login, args }).refresh()),
       shipper.fleet,
     ),
@@ -171,7 +172,7 @@ export class Session {
       ...shipper.fleet,
       ...(shipper.app !== null && this.catalog && { registry: this.catalog.registry }),
     };
-    const repository = new Repository(fleet, `apps/${name}`, login, args);
+    const repository = new Repository(fleet, `apps/${name}`, login, parseConnection(args));
     return new PublishedApp({ session: this, name, entry: known, sealingKey, repository }).refresh();
   }
 

@@ -74,7 +74,7 @@ export async function ship(
     }
 
     if (Object.keys(entries).length > 0 || session.hasNewRegistry)
-      await exclusively(() => session.publishCatalog(entries))(args);
+      await exclusively(() => session.publishCatalog(entries));
     const unfinishedId = document.rollout?.target.release;
     const unfinished = await readIfIntact(app, unfinishedId);
     const resumed = unfinished && proposal.isSameAs(unfinished) ? unfinishedId : null;

@@ -72,7 +72,7 @@ export function readShipper(args: ParsedArguments): Shipper {
   );
   if (found === null && path === undefined && process.env["TRIVET_APP_KEY"])
     throw new UsageError("TRIVET_APP_KEY must hold the contents of a file from trivet app key");
-  if (found === null) return asOperator(knownFleet(), artifactKeyFlag().read(args));
+  if (found === null) return asOperator(knownFleet(), artifactKeyFlag().read(args.text("key")));
   return asTeam(
     parse(TEAM_KEY, found, (faults) => new UsageError(`This is no key from trivet app key: ${faults}`)),
   );

@@ -1,17 +1,17 @@
 import { readClusterKey } from "../../cli/agent-settings.ts";
-import { type ParsedArguments, printNote } from "../../cli/command.ts";
+import { printNote } from "../../cli/command.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { PolledSite } from "../../server/fleet/fleet-broker.ts";
 import { knownFleet } from "../../server/fleet/fleet-file.ts";
-import { withBroker } from "../../server/fleet/with-broker.ts";
+import { type Connection, withBroker } from "../../server/fleet/with-broker.ts";
 import { sitePaths } from "../fleet/directory/secrets.ts";
 import { fetchClusterKey } from "../remote/site.ts";
 
 /** Asks the site for a report. Prints a warning, and resolves with null, if the broker is unreachable. */
-export async function pollSite(args: ParsedArguments, site: string): Promise<PolledSite | null> {
+export async function pollSite(connection: Connection, site: string): Promise<PolledSite | null> {
   try {
-    return (await withBroker(args, (broker) => broker.reports({ only: site }))).get(site) ?? null;
+    return (await withBroker(connection, (broker) => broker.reports({ only: site }))).get(site) ?? null;
   } catch (error) {
     if (!isTrivetError(error, "broker-unreachable")) throw error;
     printNote(`Warning: ${error.message} ${unchecked(site)}`);
@@ -24,7 +24,7 @@ export async function pollSite(args: ParsedArguments, site: string): Promise<Pol
  * `command-failed` if the key is stale and cannot be fetched. Prints a warning if it cannot tell.
  */
 export async function refreshClusterKey(
-  args: ParsedArguments,
+  connection: Connection,
   site: string,
   polled: PolledSite | null,
 ): Promise<void> {
@@ -44,7 +44,7 @@ export async function refreshClusterKey(
           `Warning: The site is not responding, and its last report had this key. ${unchecked(site)}`,
         );
   try {
-    await fetchClusterKey(args, site);
+    await fetchClusterKey(connection, site);
   } catch (cause) {
     const advice = `Try again when the site is online, or save the output of trivet key show on one of its boxes as ${path}.`;
     const message = `Site ${site} has changed its cluster key, and the new one cannot be fetched: ${messageOf(cause)}\nThe card is unchanged. ${advice}`;

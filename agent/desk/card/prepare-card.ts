@@ -8,6 +8,7 @@ import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { count } from "../../platform/text/count.ts";
 import { NODE_NAME } from "../../protocol/kubernetes/names.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { knownFleet, knownSite, toText } from "../../server/fleet/fleet-file.ts";
 import { formatYaml } from "../fleet/directory/document-file.ts";
 import { artifactKeyFlag, sitePaths } from "../fleet/directory/secrets.ts";
@@ -72,10 +73,10 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
   const cloudInit = card.hasTrivet
     ? {}
     : card.cloudInitFiles({ network, country: args.text("country"), hasSshKeys: Boolean(sshKeys?.length) });
-  const polled = site === null || isUsed ? null : await pollSite(args, site);
+  const polled = site === null || isUsed ? null : await pollSite(parseConnection(args), site);
   const boxes =
     givenBoxes ?? (site === null ? DEFAULT_BOXES : sizeOfSite(knownFleet(), site, polled?.report ?? null));
-  if (site !== null) await refreshClusterKey(args, site, polled);
+  if (site !== null) await refreshClusterKey(parseConnection(args), site, polled);
   const { files } = readOwner(args, card);
 
   await card.write({

@@ -1,14 +1,13 @@
 import type { CommandGroup } from "../../cli/command.ts";
 import { appLogsCommand } from "../../cli/commands/logs.ts";
+import { BROKER_FLAGS, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
 import { exclusively } from "../../server/fleet/fleet-file.ts";
-import { BROKER_FLAGS } from "../../server/fleet/with-broker.ts";
 import { bump, deploy, NAMESPACE_FLAG, remove, rollBack, SITES_FLAG, TIMEOUT } from "../apps/deploy.ts";
 import { KEY_FLAGS, key, LIMIT_FLAGS, sealSecret } from "../apps/keys.ts";
 import { KEY_FLAG } from "../apps/shipper.ts";
 import { history, list, status, WATCH_FLAG } from "../apps/show.ts";
 import { SOURCE_FLAGS } from "../apps/source.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
-import { REGISTRY_LOGIN_FLAG } from "../fleet/registry.ts";
 import { DEADLINE } from "../fleet/rollout/rollout-run.ts";
 import { RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
 
@@ -141,7 +140,7 @@ export const appCommand: CommandGroup = {
         "trivet app key till --role writer": "writes till-team.key",
         "trivet app key till --revoke": "the release that is running stays",
       },
-      run: exclusively(key),
+      run: (args) => exclusively(() => key(args)),
     },
   ],
 };

@@ -1,5 +1,5 @@
 import { type Command, JSON_FLAG } from "../../cli/command.ts";
-import { LOGIN_FLAGS } from "../../server/fleet/with-broker.ts";
+import { LOGIN_FLAGS } from "../../server/fleet/connection-flags.ts";
 import { NETWORK_FLAGS } from "../card/network.ts";
 import { PACKAGE_FLAGS } from "../card/packages.ts";
 import { prepareCard } from "../card/prepare-card.ts";

@@ -4,16 +4,15 @@ import { QUERY_FLAGS, query } from "../../server/collector/query.ts";
 import { INSTALL_FLAG, installService } from "../../server/collector/service.ts";
 import { DEFAULT_ADDRESS, TOKEN_FILE } from "../../server/collector/web-server.ts";
 import { DEFAULT_FILE } from "../../server/database/sqlite-file.ts";
+import { BROKER_FLAGS, LOGIN_FLAGS, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
 import { exclusively } from "../../server/fleet/fleet-file.ts";
 import { COLLECTOR_KEY } from "../../server/fleet/secret-files.ts";
-import { BROKER_FLAGS, LOGIN_FLAGS } from "../../server/fleet/with-broker.ts";
 import { KEEP_FLAG, prune } from "../apps/prune.ts";
 import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
 import { FLEET_KEY, GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
 import { get, plan, publish, seal } from "../fleet/publish.ts";
-import { REGISTRY_LOGIN_FLAG } from "../fleet/registry.ts";
 import { showSites } from "../fleet/show-sites.ts";
 import { upgrade } from "../fleet/upgrade/upgrade.ts";
 import { rekeyFleet } from "../rekey.ts";
@@ -34,14 +33,14 @@ export const fleetCommand: CommandGroup = {
           "also writes server/, which runs Mosquitto and nginx on that machine",
         "trivet fleet init shop --broker mqtts://mqtt.example:8883": "uses a broker that you already run",
       },
-      run: exclusively(init),
+      run: (args) => exclusively(() => init(args)),
     },
     {
       name: "upgrade",
       summary: "bring this directory and its server/ up to date, after you have installed a new release",
       flags: [GRANT_KEY, JSON_FLAG],
       examples: { "trivet fleet upgrade": "keeps the passwords, the CA and your edits" },
-      run: exclusively(upgrade),
+      run: (args) => exclusively(() => upgrade(args)),
     },
     {
       name: "status",
@@ -105,7 +104,7 @@ export const fleetCommand: CommandGroup = {
       examples: {
         "trivet fleet publish": "sends the document to all sites at once",
       },
-      run: exclusively(publish),
+      run: (args) => exclusively(() => publish(args)),
     },
     {
       name: "seal",
@@ -125,7 +124,7 @@ export const fleetCommand: CommandGroup = {
         "trivet fleet rekey grant": "the grants in fleet.json stay valid, and any forged ones end",
         "trivet fleet rekey artifact": "the published software stays valid",
       },
-      run: exclusively(rekeyFleet),
+      run: (args) => exclusively(() => rekeyFleet(args)),
     },
     {
       name: "prune",

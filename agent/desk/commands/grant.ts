@@ -1,6 +1,6 @@
 import { type CommandGroup, JSON_FLAG } from "../../cli/command.ts";
+import { BROKER_FLAGS } from "../../server/fleet/connection-flags.ts";
 import { exclusively } from "../../server/fleet/fleet-file.ts";
-import { BROKER_FLAGS } from "../../server/fleet/with-broker.ts";
 import { FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { GRANT_FLAGS, grant, listGrants, revoke } from "../fleet/grants.ts";
 
@@ -18,7 +18,7 @@ export const grantCommand: CommandGroup = {
           "writes ana.grant, which only Ana can use",
         "trivet grant create bo": "renews your own grant, if your name is bo",
       },
-      run: exclusively(grant),
+      run: (args) => exclusively(() => grant(args)),
     },
     { name: "list", summary: "list who has remote access", flags: [JSON_FLAG], run: listGrants },
     {
@@ -31,7 +31,7 @@ export const grantCommand: CommandGroup = {
         ...BROKER_FLAGS,
       ],
       examples: { "trivet grant revoke ana": "exits with 3 if a site has not confirmed the revocation yet" },
-      run: exclusively(revoke),
+      run: (args) => exclusively(() => revoke(args)),
     },
   ],
 };

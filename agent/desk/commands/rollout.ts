@@ -1,6 +1,6 @@
 import type { CommandGroup, FlagSpec } from "../../cli/command.ts";
+import { BROKER_FLAGS } from "../../server/fleet/connection-flags.ts";
 import { exclusively } from "../../server/fleet/fleet-file.ts";
-import { BROKER_FLAGS } from "../../server/fleet/with-broker.ts";
 import { FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { prepare } from "../fleet/publish.ts";
 import { DEADLINE, rollOut, SOAK, undo } from "../fleet/rollout/rollout-run.ts";
@@ -47,7 +47,7 @@ export const rolloutCommand: CommandGroup = {
         "trivet rollout create --pilots 0007 --steps 10,50":
           "writes fleet.yaml.rollout with four steps: site 0007, 10% of the sites, 50%, and all",
       },
-      run: exclusively(prepare),
+      run: (args) => exclusively(() => prepare(args)),
     },
     {
       name: "run",

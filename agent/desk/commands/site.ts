@@ -11,8 +11,8 @@ import {
 import { YES_FLAG } from "../../cli/confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
+import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY } from "../../server/fleet/connection-flags.ts";
 import { exclusively } from "../../server/fleet/fleet-file.ts";
-import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY } from "../../server/fleet/with-broker.ts";
 import { GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { boxesFlag, DEFAULT_BOXES } from "../fleet/site-size.ts";
@@ -62,7 +62,7 @@ export const siteCommand: CommandGroup = {
         "trivet site create 0007 --boxes 1": "enrols a site whose only box starts by itself",
         "trivet site create $(cat sites.txt)": "enrols all of these sites, or none if one is invalid",
       },
-      run: exclusively(enrol),
+      run: (args) => exclusively(() => enrol(args)),
     },
     {
       name: "join",
@@ -93,7 +93,7 @@ export const siteCommand: CommandGroup = {
         "trivet site rekey 0421 --stolen till-3 --since 36h":
           "the site is offline until a box with a new card is plugged in",
       },
-      run: exclusively((args) => (args.has("stolen") ? stolen(args) : rekey(args))),
+      run: (args) => exclusively(() => (args.has("stolen") ? stolen(args) : rekey(args))),
     },
   ],
 };

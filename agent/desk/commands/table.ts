@@ -1,12 +1,11 @@
 import type { CommandGroup } from "../../cli/command.ts";
 import { CSV_FLAGS } from "../../cli/tables/csv-flags.ts";
+import { BROKER_FLAGS, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
 import { exclusively } from "../../server/fleet/fleet-file.ts";
-import { BROKER_FLAGS } from "../../server/fleet/with-broker.ts";
 import { bump, rollBack } from "../apps/deploy.ts";
 import { KEY_FLAGS } from "../apps/keys.ts";
 import { history, list, status, WATCH_FLAG } from "../apps/show.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
-import { REGISTRY_LOGIN_FLAG } from "../fleet/registry.ts";
 import { DEADLINE } from "../fleet/rollout/rollout-run.ts";
 import { byTable, keyForTables, TAKE_OVER_FLAG } from "../tables/owners.ts";
 import { FOR_FLAG, publish, removeTable } from "../tables/publish.ts";
@@ -123,7 +122,7 @@ export const tableCommand: CommandGroup = {
       operands: "TABLE...",
       flags: [...KEY_FLAGS, TAKE_OVER_FLAG, artifactKeyFlag(), REGISTRY_LOGIN_FLAG, ...BROKER_FLAGS],
       examples: { "trivet table key product price": "writes table-product-team.key" },
-      run: exclusively(keyForTables),
+      run: (args) => exclusively(() => keyForTables(args)),
     },
   ],
 };

@@ -49,7 +49,7 @@ export const publishCommand: Command = {
     const empty: ChannelDocument = { channel, version, expires };
     const newest = (await listDirectory(directory)).reduce(withSoftware, empty);
     const document = share < 100 ? limitToShare(newest, share, before) : newest;
-    const file = signJson("channel", document, [KEY.read(args)]).toString();
+    const file = signJson("channel", document, [KEY.read(args.text(KEY.name))]).toString();
     // Parse the signed file as a site would, so that an invalid file is never published.
     parseChannel({ file, url: `https://localhost/${channel}.json` });
     await replaceFileAt(path, file);

@@ -17,8 +17,8 @@ import {
   writeArtifact,
 } from "../../protocol/artifacts/artifact.ts";
 import { parseTrustedKey, verifySigned } from "../../protocol/keys/signature.ts";
+import { BROKER_FLAGS } from "../../server/fleet/connection-flags.ts";
 import { exclusively } from "../../server/fleet/fleet-file.ts";
-import { BROKER_FLAGS } from "../../server/fleet/with-broker.ts";
 import { BUILD_FLAGS, buildFromFiles, planBuilds, signed } from "../fleet/build-artifact.ts";
 import { artifactKeyFlag, FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { ARTIFACT_KEY, add, DESTINATION_FLAGS, deploy, ENTRY_FLAGS } from "../fleet/install.ts";
@@ -80,7 +80,7 @@ const createCommand: Command = {
   },
   async run(args) {
     const [path = "", ...files] = args.operands;
-    const key = args.has("key") || existsSync(KEY.defaultPath) ? KEY.read(args) : null;
+    const key = args.has("key") || existsSync(KEY.defaultPath) ? KEY.read(args.text(KEY.name)) : null;
     const [build, other] = planBuilds(files, args);
     if (build === undefined || other !== undefined)
       throw new UsageError("The packages are for several architectures. Create one artifact for each");
@@ -98,7 +98,7 @@ const signCommand: Command = {
     "trivet update sign app-12.tvt --key artifact.key": "signs it, and keeps signatures made with other keys",
   },
   async run(args) {
-    await writeArtifact(args.operand, signed(await open(args.operand), KEY.read(args)));
+    await writeArtifact(args.operand, signed(await open(args.operand), KEY.read(args.text(KEY.name))));
     return printManifest(args);
   },
 };
@@ -134,7 +134,7 @@ const addCommand: Command = {
   examples: {
     "trivet update add menu-31.tvt": "edits fleet.yaml, and publishes nothing",
   },
-  run: exclusively(add),
+  run: (args) => exclusively(() => add(args)),
 };
 
 export const updateCommand: CommandGroup = {

@@ -15,6 +15,7 @@ import type { BrokerAccess } from "../../protocol/link/broker-stream.ts";
 import { parseBrokerUrl } from "../../protocol/link/broker-url.ts";
 import { PRIVATE_BYTES_MAX } from "../../protocol/link/private-message.ts";
 import { fleetTopics, SITE_READS } from "../../protocol/link/topics.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { type Fleet, knownFleet, knownSite } from "../../server/fleet/fleet-file.ts";
 import { Published } from "../../server/fleet/published.ts";
 import { passwordPath } from "../../server/fleet/secret-files.ts";
@@ -38,7 +39,7 @@ const ACL_ADVICE = 'See "Restrict each site" in docs/fleet-server.md.';
 export async function doctor(args: ParsedArguments): Promise<number> {
   const fleet = knownFleet();
   const site = args.operand ? knownSite(fleet, args.operand) : null;
-  const { access, login } = resolveBroker(fleet, () => findOfficeLogin("operator"), args);
+  const { access, login } = resolveBroker(fleet, () => findOfficeLogin("operator"), parseConnection(args));
   const nodes = args.list(BROKER_NODE.name).map(parseNode);
   const checks = new BrokerChecks(fleet, access, {
     ...(login && { username: login.user, password: login.password }),

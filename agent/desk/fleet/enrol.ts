@@ -10,6 +10,7 @@ import { type Enrolment, parseEnrolment } from "../../protocol/documents/enrolme
 import { ENROLMENT_BYTES_MAX } from "../../protocol/documents/limits.ts";
 import { type Order, signOrder, type Theft } from "../../protocol/documents/order.ts";
 import { idOfKey, parseTrustedKey } from "../../protocol/keys/signature.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
 import {
   FLEET_FILE,
@@ -149,7 +150,7 @@ export async function replaceCredentials(args: ParsedArguments, site: string, th
       `Site ${site} was enrolled with --${missing}. Pass that flag again, with new credentials if it had any`,
     );
   const order = {
-    grantKey: readGrantKey(args, fleet),
+    grantKey: readGrantKey(args.text("grant-key"), fleet),
     replaced: [...replaced, { keyId: idOfKey(parseTrustedKey(key, FLEET_FILE)), ...(theft && { theft }) }],
   };
   const needsPassword = fleet.hasServer || flags.includes("password-file");
@@ -203,15 +204,15 @@ function issue(
 ): Credentials {
   const givenFile = args.text("password-file");
   const password = givenFile === undefined ? (needsPassword ? newPassword() : null) : readPassword(givenFile);
-  const broker = parseSiteBroker(args.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker, args);
-  const authorities = readBrokerCa(args) ?? fleet.authorities;
+  const broker = parseSiteBroker(fleet.sites[site]?.broker ?? fleet.broker, parseConnection(args));
+  const authorities = readBrokerCa(parseConnection(args)) ?? fleet.authorities;
   const { privateKey: identity, publicKey: key } = generateKeyPairSync("ed25519", {
     privateKeyEncoding: { type: "pkcs8", format: "pem" },
     publicKeyEncoding: { type: "spki", format: "pem" },
   });
   // Trust only the current operator key, because earlier keys may have been stolen.
   const operators = fleet.operators.slice(-1);
-  const access = { broker, authorities, password, ...readConnectionOptions(args) };
+  const access = { broker, authorities, password, ...readConnectionOptions(parseConnection(args)) };
   const signed =
     order && signOrder({ keyId: idOfKey(createPublicKey(key)), replaced: order.replaced }, order.grantKey);
   const text = toText({

@@ -5,6 +5,7 @@ import {
   type FlagSpec,
   type ParsedArguments,
   parseChoice,
+  parseCommaList,
   printResult,
   UsageError,
 } from "../../cli/command.ts";
@@ -39,6 +40,7 @@ import {
   signGrant,
   signRevocations,
 } from "../../protocol/tunnel/grant.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import {
@@ -47,9 +49,10 @@ import {
   type IssuedGrant,
   keyIdsOf,
   knownFleet,
+  knownSites,
   writeFleet,
 } from "../../server/fleet/fleet-file.ts";
-import { parseSitesFlag, withBroker } from "../../server/fleet/with-broker.ts";
+import { withBroker } from "../../server/fleet/with-broker.ts";
 import { recordAtDesk } from "./directory/desk-log.ts";
 import { FLEET_KEY, GRANT_KEY, newPassword, OWN_GRANT, OWN_KEY } from "./directory/secrets.ts";
 import { assertServerPresent, COPY_SERVER, setPersonLogin } from "./directory/server.ts";
@@ -125,7 +128,12 @@ export async function grant(args: ParsedArguments): Promise<void> {
       `${name} has a grant that allows more, and a new one does not replace it. Run trivet grant revoke ${name} first`,
     );
   const file = args.has("key") ? `${name}.grant` : OWN_GRANT;
-  const issued = await issueGrant(fleet, terms, { key, grantKey: readGrantKey(args, fleet) }, file);
+  const issued = await issueGrant(
+    fleet,
+    terms,
+    { key, grantKey: readGrantKey(args.text("grant-key"), fleet) },
+    file,
+  );
   const isOutlasted = fleet.grants.some(
     (each) => each.name === name && isValid(each) && each.expiresMs > issued.expiresMs,
   );
@@ -157,7 +165,7 @@ function covers({ role, sites }: Pick<Grant, "role" | "sites">, other: IssuedGra
 function parseSites(args: ParsedArguments, fleet: Fleet, fallback: Grant["sites"]): Grant["sites"] {
   if (!args.has("sites")) return fallback;
   if (args.text("sites") === "*") return null;
-  const sites = parseSitesFlag(args, "sites", fleet);
+  const sites = knownSites(fleet, parseCommaList(args, "sites"));
   if (sites.length > 0 && JSON.stringify(sites).length <= SITES_BYTES_MAX) return sites;
   throw new UsageError(
     "--sites must list at least one site, and at most a few thousand. For all sites, pass '*'",
@@ -191,12 +199,10 @@ export async function issueGrant(
 }
 
 /** Throws a `UsageError` unless `--grant-key` is the key that the sites trust. */
-export function readGrantKey(args: ParsedArguments, fleet: Fleet): KeyObject {
-  const key = GRANT_KEY.read(args);
+export function readGrantKey(path: string | undefined, fleet: Fleet): KeyObject {
+  const key = GRANT_KEY.read(path);
   if (idOfKey(key) === idOfKey(parseTrustedKey(fleet.grantKey, FLEET_FILE))) return key;
-  throw new UsageError(
-    `${args.text(GRANT_KEY.name) ?? GRANT_KEY.defaultPath} is not the \`grantKey\` in ${FLEET_FILE}`,
-  );
+  throw new UsageError(`${path ?? GRANT_KEY.defaultPath} is not the \`grantKey\` in ${FLEET_FILE}`);
 }
 
 /** The person at this desk. */
@@ -252,7 +258,7 @@ export async function listGrants(args: ParsedArguments): Promise<void> {
 export async function revoke(args: ParsedArguments): Promise<number> {
   const known = knownFleet();
   const name = args.operand;
-  const key = FLEET_KEY.read(args);
+  const key = FLEET_KEY.read(args.text(FLEET_KEY.name));
   if (idOfKey(key) !== keyIdsOf(known).at(-1))
     throw new UsageError(`${args.text("key") ?? FLEET_KEY.defaultPath} is not the fleet's current key`);
   if (!known.grants.some((each) => each.name === name))
@@ -271,7 +277,7 @@ export async function revoke(args: ParsedArguments): Promise<number> {
     grants: known.grants.map((each) => (each.name === name ? { ...each, isRevoked: true } : each)),
   });
   if (known.hasServer) await setPersonLogin(known.fleet, name, null);
-  const unconfirmed = await withBroker(args, async (broker) =>
+  const unconfirmed = await withBroker(parseConnection(args), async (broker) =>
     findUnconfirmed(broker, await publishRevocations(broker, key, name)),
   ).catch((cause: unknown) => {
     if (!isTrivetError(cause)) throw cause;
@@ -303,11 +309,13 @@ async function assertNoTokens(
     grants.filter(({ role, isRevoked }) => role === "admin" && !isRevoked).map(({ id }) => id),
   );
   if (ids.size === 0) return;
-  const reports = await withBroker(args, (broker) => broker.reports()).catch((cause: unknown) => {
-    if (!isTrivetError(cause)) throw cause;
-    const advice = `Nothing was changed. To revoke ${name} without a check for tokens that tills may use, add --cascade.`;
-    throw new TrivetError(cause.code, `${cause.message}\n${advice}`, { cause });
-  });
+  const reports = await withBroker(parseConnection(args), (broker) => broker.reports()).catch(
+    (cause: unknown) => {
+      if (!isTrivetError(cause)) throw cause;
+      const advice = `Nothing was changed. To revoke ${name} without a check for tokens that tills may use, add --cascade.`;
+      throw new TrivetError(cause.code, `${cause.message}\n${advice}`, { cause });
+    },
+  );
   const sites = [...reports]
     .filter(([, { report }]) => report?.tokenMakers?.some((id) => ids.has(id)))
     .map(([site]) => site);

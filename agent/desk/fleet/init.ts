@@ -10,8 +10,15 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { formatUrl } from "../../platform/listen.ts";
 import { withoutBrackets } from "../../platform/text/text.ts";
 import { formatKeyLine } from "../../protocol/keys/signature.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { FLEET_FILE, type Fleet, writeFleet } from "../../server/fleet/fleet-file.ts";
-import { COLLECTOR_KEY, OFFICE_USERS, passwordPath, SECRETS } from "../../server/fleet/secret-files.ts";
+import {
+  COLLECTOR_KEY,
+  OFFICE_USERS,
+  passwordPath,
+  REGISTRY_LOGIN_FILE,
+  SECRETS,
+} from "../../server/fleet/secret-files.ts";
 import { parseSiteBroker, publicPem, readBrokerCa } from "../../server/fleet/with-broker.ts";
 import { DESK_LOG } from "./directory/desk-log.ts";
 import { DOCUMENT_FILE, formatYaml } from "./directory/document-file.ts";
@@ -29,7 +36,7 @@ import {
 import { writeServer } from "./directory/server.ts";
 import { SERVER } from "./directory/server-templates.ts";
 import { issueGrant } from "./grants.ts";
-import { parseRegistry, REGISTRY_LOGIN_FILE } from "./registry.ts";
+import { parseRegistry } from "./registry.ts";
 
 /** The flags for an operator who already has servers. */
 const OWN_SERVER_FLAGS: readonly FlagSpec[] = [
@@ -135,7 +142,12 @@ function parseServerFlags(args: ParsedArguments): string | Servers {
     if (updates !== null && !isWebUrl(updates))
       throw new UsageError("--updates must be an http:// or https:// URL");
     const registry = args.has("registry") ? parseRegistry(args.text("registry") ?? "").registry : null;
-    return { broker: parseSiteBroker(broker, args), authorities: readBrokerCa(args), registry, updates };
+    return {
+      broker: parseSiteBroker(broker, parseConnection(args)),
+      authorities: readBrokerCa(parseConnection(args)),
+      registry,
+      updates,
+    };
   }
   const conflict = OWN_SERVER_FLAGS.find(({ name }) => args.has(name));
   if (conflict)

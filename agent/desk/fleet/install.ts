@@ -7,6 +7,7 @@ import {
   EXIT_CODE,
   type FlagSpec,
   type ParsedArguments,
+  parseCommaList,
   printResult,
   UsageError,
 } from "../../cli/command.ts";
@@ -21,9 +22,10 @@ import {
   type SoftwareEntry,
   signDocument,
 } from "../../protocol/documents/fleet-document.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
-import { exclusively, type Fleet, knownFleet, readFleet } from "../../server/fleet/fleet-file.ts";
-import { findOfficeLogin, parseSitesFlag, withBroker } from "../../server/fleet/with-broker.ts";
+import { exclusively, type Fleet, knownFleet, knownSites, readFleet } from "../../server/fleet/fleet-file.ts";
+import { findOfficeLogin, withBroker } from "../../server/fleet/with-broker.ts";
 import {
   type Build,
   buildFromFiles,
@@ -127,9 +129,12 @@ export async function rollOutArtifacts(args: ParsedArguments, source: ArtifactSo
   if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
     throw new UsageError(`--window: ${optionalTimeWindow.allowed}`);
   const fleet = knownFleet();
-  const { key } = readSigners(args, fleet, { fleet: fleet.fleet, version: 1 });
-  parseSitesFlag(args, "pilots", fleet);
-  parseRunFlags(args, parseSitesFlag(args, "skip", fleet));
+  const { key } = readSigners({ keyFile: args.text("key"), newKeyFile: args.text("new-key") }, fleet, {
+    fleet: fleet.fleet,
+    version: 1,
+  });
+  knownSites(fleet, parseCommaList(args, "pilots"));
+  parseRunFlags(args, knownSites(fleet, parseCommaList(args, "skip")));
   const { url, directory } = parseDestination(args, fleet);
 
   const { artifacts, file } = source;
@@ -149,13 +154,13 @@ export async function rollOutArtifacts(args: ParsedArguments, source: ArtifactSo
     for (const each of listed) await upload(each, { url, directory });
     return { before, ...written };
   };
-  const { before, rollout, summary } = await exclusively(() => withBroker(args, prepare))(args).catch(
-    async (error: unknown) => {
-      // Delete the artifacts that were just built. Otherwise `trivet update publish` on this directory would offer them to the sites.
-      await removeBuilt();
-      throw error;
-    },
-  );
+  const { before, rollout, summary } = await exclusively(() =>
+    withBroker(parseConnection(args), prepare),
+  ).catch(async (error: unknown) => {
+    // Delete the artifacts that were just built. Otherwise `trivet update publish` on this directory would offer them to the sites.
+    await removeBuilt();
+    throw error;
+  });
   const flags = RESUMED_FLAGS.flatMap((name) => args.list(name).map((value) => ` --${name} ${value}`));
   if (typeof url === "string")
     for (const { path, entry } of listed)
@@ -166,7 +171,7 @@ export async function rollOutArtifacts(args: ParsedArguments, source: ArtifactSo
   );
   const code = await rollOut(args, file);
   const outcome = code === EXIT_CODE.failed ? rollout.undo : lastStepOf(rollout);
-  await exclusively(() => updateDocumentFile(before, openDocument(bytesOf(outcome), [key]).content))(args);
+  await exclusively(() => updateDocumentFile(before, openDocument(bytesOf(outcome), [key]).content));
   return code;
 }
 
@@ -190,7 +195,7 @@ export async function build(
   builds: readonly Build[],
   directory: string,
 ): Promise<readonly string[]> {
-  const key = ARTIFACT_KEY.read(args);
+  const key = ARTIFACT_KEY.read(args.text(ARTIFACT_KEY.name));
   const paths: string[] = [];
   try {
     for (const each of builds) {
@@ -216,7 +221,10 @@ function stemOf({ description: { name, version, number } }: Build): string {
 function parseDestination(args: ParsedArguments, fleet: Fleet | null): Destination {
   if (fleet?.hasServer && !args.has("at")) {
     if (args.has("to")) throw new UsageError("Pass the URL of the directory in --to with --at");
-    return { url: new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), args), directory: null };
+    return {
+      url: new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), parseConnection(args)),
+      directory: null,
+    };
   }
   const url = args.text("at") ?? fleet?.updates ?? null;
   if (url === null) throw new UsageError("Pass the URL from which the sites download software with --at");

@@ -1,5 +1,12 @@
 import { isUtf8 } from "node:buffer";
-import { EXIT_CODE, type ParsedArguments, printNote, printResult, UsageError } from "../../cli/command.ts";
+import {
+  EXIT_CODE,
+  type ParsedArguments,
+  parseCommaList,
+  printNote,
+  printResult,
+  UsageError,
+} from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
@@ -13,14 +20,10 @@ import { type FleetDocument, sealValue, signDocument } from "../../protocol/docu
 import { formatVersion } from "../../protocol/documents/format-version.ts";
 import { parseTrustedKey } from "../../protocol/keys/signature.ts";
 import { connectToBroker } from "../../protocol/link/broker-stream.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
-import { type Fleet, knownFleet, toText, writeFleet } from "../../server/fleet/fleet-file.ts";
-import {
-  parseSitesFlag,
-  publicPem,
-  readConnectionOptions,
-  withBroker,
-} from "../../server/fleet/with-broker.ts";
+import { type Fleet, knownFleet, knownSites, toText, writeFleet } from "../../server/fleet/fleet-file.ts";
+import { publicPem, readConnectionOptions, withBroker } from "../../server/fleet/with-broker.ts";
 import {
   DOCUMENT_FILE,
   formatYaml,
@@ -47,7 +50,7 @@ const REVOKED = "\nThe old key is revoked. Publish each per-site document again 
 
 export async function get(args: ParsedArguments): Promise<void> {
   const site = args.operand;
-  const published = (await withBroker(args, (broker) => broker.documents([site]))).get(site);
+  const published = (await withBroker(parseConnection(args), (broker) => broker.documents([site]))).get(site);
   if (published === undefined)
     throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
   // The output is the base of the next edit, which must not make the rules for the pilots permanent.
@@ -60,7 +63,7 @@ export async function get(args: ParsedArguments): Promise<void> {
 }
 
 export async function plan(args: ParsedArguments): Promise<void> {
-  const { changes, shown } = await withBroker(args, (broker) =>
+  const { changes, shown } = await withBroker(parseConnection(args), (broker) =>
     compare(args.operand || DOCUMENT_FILE, broker),
   );
   printResult(args, changes, shown);
@@ -70,9 +73,13 @@ export async function plan(args: ParsedArguments): Promise<void> {
 export async function publish(args: ParsedArguments): Promise<number> {
   const path = args.operand || DOCUMENT_FILE;
   await refreshEditorSchema();
-  return withBroker(args, async (broker, fleet) => {
+  return withBroker(parseConnection(args), async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker);
-    const signers = readSigners(args, fleet, wanted);
+    const signers = readSigners(
+      { keyFile: args.text("key"), newKeyFile: args.text("new-key") },
+      fleet,
+      wanted,
+    );
     const { key, newKey, isRotation } = signers;
     const version = nextVersion(wanted.version, before?.version ?? 0, isRotation);
     const isStolenKeyVersion = isRotation && isImplausible(before?.version ?? 0);
@@ -132,7 +139,7 @@ export async function readSecret(command: string): Promise<string> {
 export async function prepare(args: ParsedArguments): Promise<void> {
   const path = args.operand || DOCUMENT_FILE;
   const shares = parseShares(args);
-  return withBroker(args, async (broker) => {
+  return withBroker(parseConnection(args), async (broker) => {
     const { text, wanted, before, shown } = await compare(path, broker);
     if (before === null || wanted.site !== undefined)
       throw new UsageError(
@@ -165,10 +172,14 @@ export async function writeRollout(
   args: ParsedArguments,
 ): Promise<{ readonly rollout: Rollout; readonly summary: string }> {
   const { before, after } = change;
-  const signers = readSigners(args, broker.fleet, after);
+  const signers = readSigners(
+    { keyFile: args.text("key"), newKeyFile: args.text("new-key") },
+    broker.fleet,
+    after,
+  );
   const version = nextVersion(after.version, before.version, false);
   assertAcceptable({ version }, signers, await pollSites(broker, after, args));
-  const pilots = parseSitesFlag(args, "pilots", broker.fleet);
+  const pilots = knownSites(broker.fleet, parseCommaList(args, "pilots"));
   const rollout = prepareRollout({ ...change, file, pilots, key: signers.key, version });
   await replaceFileAt(file, toText(rollout));
   const warnings = Object.keys(rollout.software)
@@ -184,7 +195,7 @@ export async function writeRollout(
 
 /** Polls the sites to which a document applies, and returns their reports. The sites in `--skip` are left out. */
 async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: ParsedArguments) {
-  const skipped = parseSitesFlag(args, "skip", broker.fleet);
+  const skipped = knownSites(broker.fleet, parseCommaList(args, "skip"));
   return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
 }
 
@@ -266,7 +277,9 @@ async function followAuthorities(document: FleetDocument, args: ParsedArguments)
   const { url, authorities = fleet.authorities } = desiredBroker({ fleet: document, site: null }) ?? {};
   if (document.site !== undefined || url !== fleet.broker || authorities === fleet.authorities) return "";
   try {
-    (await connectToBroker({ broker: url, authorities, ...readConnectionOptions(args) })).destroy();
+    (
+      await connectToBroker({ broker: url, authorities, ...readConnectionOptions(parseConnection(args)) })
+    ).destroy();
   } catch (error) {
     return `\nThe new CA certificates do not work with the broker yet: ${messageOf(error)}.\nfleet.json keeps the old ones. Once the broker has its new certificate, publish again with --broker-ca FILE.`;
   }

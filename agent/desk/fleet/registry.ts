@@ -1,7 +1,7 @@
 import { createReadStream, existsSync, type ReadStream } from "node:fs";
 import type { IncomingMessage } from "node:http";
 import { Readable } from "node:stream";
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { formatMib, showWhile } from "../../cli/transfer.ts";
 import { isWebUrl } from "../../core/config/setting-kind.ts";
 import { readAtMost } from "../../platform/async/read-at-most.ts";
@@ -13,8 +13,8 @@ import { type Blob, describeBlob, distinct } from "../../protocol/apps/release.t
 import type { BrokerUrl } from "../../protocol/link/broker-url.ts";
 import { Login, sendRequest, type WebOptions, type WebRequest } from "../../protocol/link/web.ts";
 import { FLEET_FILE, type Fleet } from "../../server/fleet/fleet-file.ts";
-import { readPassword, secretPath } from "../../server/fleet/secret-files.ts";
-import { readBrokerCa, readConnectionOptions } from "../../server/fleet/with-broker.ts";
+import { REGISTRY_LOGIN_FILE, readPassword } from "../../server/fleet/secret-files.ts";
+import { type Connection, readBrokerCa, readConnectionOptions } from "../../server/fleet/with-broker.ts";
 
 const MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json";
 const EMPTY = Buffer.from("{}");
@@ -23,14 +23,6 @@ const ERROR_BYTES_MAX = 1024 * 1024;
 const MESSAGE_LENGTH_MAX = 500;
 /** The repository of packages and systems, on the fleet's own server. */
 export const ARTIFACTS = "software/artifacts";
-/** Holds the `USER:PASSWORD` with which the sites download from an operator's own registry. */
-export const REGISTRY_LOGIN_FILE = secretPath("registry.login");
-
-export const REGISTRY_LOGIN_FLAG: FlagSpec = {
-  name: "registry-login",
-  placeholder: "FILE",
-  doc: `a file with USER:PASSWORD for a registry of your own (default: the value of TRIVET_REGISTRY_LOGIN, or ${REGISTRY_LOGIN_FILE})`,
-};
 
 /** A blob, and where to read it if the registry lacks it. Without a source, the registry must have it. */
 export interface Upload extends Blob {
@@ -61,16 +53,17 @@ export class Repository {
     fleet: Fleet,
     name: Parameters<typeof repositoryUrl>[1],
     login: BrokerUrl["login"],
-    args: ParsedArguments,
+    connection: Connection,
   ) {
     if (fleet.registry === null)
       throw new UsageError(`This fleet has no registry. Put the URL of one into "registry" in ${FLEET_FILE}`);
     this.#url = repositoryUrl(fleet.registry, name);
     const access = {
-      proxy: readConnectionOptions(args).proxy,
-      authorities: readBrokerCa(args) ?? fleet.authorities,
+      proxy: readConnectionOptions(connection).proxy,
+      authorities: readBrokerCa(connection) ?? fleet.authorities,
     };
-    const credentials = fleet.hasServer && login ? `${login.user}:${login.password}` : readOwnLogin(args);
+    const credentials =
+      fleet.hasServer && login ? `${login.user}:${login.password}` : readOwnLogin(connection);
     this.#web = { access, login: new Login(credentials), signal: new AbortController().signal };
   }
 
@@ -200,9 +193,8 @@ export class Repository {
   }
 }
 
-function readOwnLogin(args: ParsedArguments): string | null {
-  const path = args.text(REGISTRY_LOGIN_FLAG.name);
-  if (path !== undefined) return readPassword(path);
+function readOwnLogin({ registryLoginFile }: Connection): string | null {
+  if (registryLoginFile !== undefined) return readPassword(registryLoginFile);
   return process.env["TRIVET_REGISTRY_LOGIN"] || readSitesLogin();
 }
 

@@ -8,6 +8,7 @@ import { drawTable } from "../../platform/text/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { formatVersion } from "../../protocol/documents/format-version.ts";
 import type { BoxReport } from "../../protocol/reports/report-format.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import { keyIdsOf, knownSite } from "../../server/fleet/fleet-file.ts";
@@ -19,7 +20,7 @@ import { warnOfExpiry } from "./grants.ts";
 /** Shows all sites, or the details of one. Resolves with the exit code for the worst problem of any site. */
 export async function showSites(args: ParsedArguments): Promise<number> {
   const only = args.operand || undefined;
-  return withBroker(args, async (broker, fleet) => {
+  return withBroker(parseConnection(args), async (broker, fleet) => {
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
     const onProgress = process.stderr.isTTY ? showProgress : undefined;

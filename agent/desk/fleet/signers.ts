@@ -1,5 +1,5 @@
 import type { KeyObject } from "node:crypto";
-import { type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { FleetDocument } from "../../protocol/documents/fleet-document.ts";
@@ -13,6 +13,12 @@ import { FLEET_KEY } from "./directory/secrets.ts";
 /** Document versions are roughly Unix times in seconds. No real clock exceeds this limit, but an attacker with a stolen key might. */
 const PLAUSIBLE_VERSION_MAX = 2 ** 40;
 
+export interface SignerFiles {
+  /** The fleet's key, unless that is the one in `secrets/`. */
+  readonly keyFile: string | undefined;
+  readonly newKeyFile?: string | undefined;
+}
+
 export interface Signers {
   readonly key: KeyObject;
   /** The key that replaces `key`, or null without `--new-key`. */
@@ -21,10 +27,10 @@ export interface Signers {
   readonly isRotation: boolean;
 }
 
-/** Reads `--key` and `--new-key`. Throws a `UsageError` if sites would refuse `wanted` with these signatures. */
-export function readSigners(args: ParsedArguments, fleet: Fleet, wanted: FleetDocument): Signers {
-  const key = FLEET_KEY.read(args);
-  const path = args.text("new-key");
+/** Reads the keys. Throws a `UsageError` if sites would refuse `wanted` with these signatures. */
+export function readSigners(files: SignerFiles, fleet: Fleet, wanted: FleetDocument): Signers {
+  const key = FLEET_KEY.read(files.keyFile);
+  const path = files.newKeyFile;
   const newKey = path === undefined ? null : parseSigningKey(readTextFile(path), path);
   const idOf = (pem: string): string => idOfKey(parseTrustedKey(pem, "fleet.json"));
   const known = keyIdsOf(fleet);
@@ -32,7 +38,7 @@ export function readSigners(args: ParsedArguments, fleet: Fleet, wanted: FleetDo
   const isRotation = id !== known.at(-1);
   if (isRotation && newKey === null)
     throw new UsageError(
-      `${args.text("key") ?? FLEET_KEY.defaultPath} is not the fleet's current key (the last entry of \`operators\` in fleet.json). Pass that key with --key, or move it to ${FLEET_KEY.defaultPath}`,
+      `${files.keyFile ?? FLEET_KEY.defaultPath} is not the fleet's current key (the last entry of \`operators\` in fleet.json). Pass that key with --key, or move it to ${FLEET_KEY.defaultPath}`,
     );
   if (isRotation && known.includes(id))
     throw new UsageError(

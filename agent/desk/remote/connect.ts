@@ -8,6 +8,7 @@ import { responseTo } from "../../platform/async/http-response.ts";
 import { publicCode } from "../../platform/errors.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { knownFleet, knownSite } from "../../server/fleet/fleet-file.ts";
 import { LOOPBACK, withKubernetesProxy } from "./kubernetes-proxy.ts";
 import { NODE_FLAG } from "./run-at-sites.ts";
@@ -28,7 +29,7 @@ export const CONNECT_FLAGS: readonly FlagSpec[] = [
 /** Serves a site's API and Kubernetes on loopback ports until the process is stopped. Rejects if the broker closes the connection. */
 export function connect(args: ParsedArguments): Promise<void> {
   const name = knownSite(knownFleet(), args.operand);
-  return withTunnels(args, async (client) => {
+  return withTunnels(parseConnection(args), async (client) => {
     await client.follow([name]);
     const box = args.text("ssh");
     // The host name ends in the site's id, so that ssh keeps the host keys of different sites apart.

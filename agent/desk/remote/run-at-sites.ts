@@ -8,6 +8,7 @@ import {
   type ParsedArguments,
   parseArguments,
   parseChoice,
+  parseCommaList,
   printData,
   printNote,
   type Table,
@@ -17,8 +18,8 @@ import { formatResult, SQL_MODES } from "../../cli/sql-mode.ts";
 import { object, parse } from "../../core/config/schema.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { knownFleet } from "../../server/fleet/fleet-file.ts";
-import { LOGIN_FLAGS, parseSitesFlag } from "../../server/fleet/with-broker.ts";
+import { LOGIN_FLAGS, parseConnection } from "../../server/fleet/connection-flags.ts";
+import { knownFleet, knownSites } from "../../server/fleet/fleet-file.ts";
 import { sitePaths } from "../fleet/directory/secrets.ts";
 import { Site } from "./site.ts";
 import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
@@ -64,14 +65,15 @@ export async function runAtSites(
   if (args.has("api-token-file"))
     throw new UsageError("--api-token-file does not go with --site, where your grant decides the role");
   const [, label, value = ""] = /^([^=,]+)=(.*)$/.exec(remote.text("site") ?? "") ?? [];
-  const listed = label === undefined ? [...new Set(parseSitesFlag(remote, "site", knownFleet()))] : null;
+  const listed =
+    label === undefined ? [...new Set(knownSites(knownFleet(), parseCommaList(remote, "site")))] : null;
   if (listed?.length === 0) throw new UsageError("--site needs a site");
   const [only] = listed?.length === 1 ? listed : [];
   const { tabulate, runAtAll, runWithoutSite } = command;
   if (only === undefined && (tabulate ?? runAtAll) === undefined)
     throw new UsageError(`${path} works on one site at a time`);
 
-  return withTunnels(remote, async (client) => {
+  return withTunnels(parseConnection(remote), async (client) => {
     const names = listed ?? (await findLabelled(client, label ?? "", value));
     await client.follow(names);
     const siteOf = (name: string) => new Site(client, name, remote.text("node") ?? null);

@@ -3,12 +3,13 @@ import { Agent } from "node:http";
 import type { Socket } from "node:net";
 import { errorFromResponse, getApi, parseResponse } from "../../cli/api-client.ts";
 import { siteApi } from "../../cli/api-flags.ts";
-import type { ParsedArguments, RemoteSite } from "../../cli/command.ts";
+import type { RemoteSite } from "../../cli/command.ts";
 import { waitUntil } from "../../cli/commands/status.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { TunnelService } from "../../protocol/tunnel/frames.ts";
+import type { Connection } from "../../server/fleet/with-broker.ts";
 import { isRetiredKey, retireClusterKey, SECRET_MODE, sitePaths } from "../fleet/directory/secrets.ts";
 import { withKubernetesProxy } from "./kubernetes-proxy.ts";
 import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
@@ -83,8 +84,8 @@ export class Site implements RemoteSite {
 }
 
 /** Connects to a site, and saves its cluster key in `secrets/`. The site needs no quorum. */
-export function fetchClusterKey(args: ParsedArguments, site: string): Promise<boolean> {
-  return withTunnels(args, async (client) => {
+export function fetchClusterKey(connection: Connection, site: string): Promise<boolean> {
+  return withTunnels(connection, async (client) => {
     await client.follow([site]);
     return (await new Site(client, site, null).prepare("api")).saveClusterKey("/cluster/key?noleader");
   });

@@ -8,11 +8,14 @@ import { parseTrustedKey } from "../../protocol/keys/signature.ts";
 import { fleetTopics } from "../../protocol/link/topics.ts";
 import { openReport } from "../../protocol/reports/report-format.ts";
 import { FLEET_FILE, knownFleet, knownSite } from "../../server/fleet/fleet-file.ts";
-import { withBroker } from "../../server/fleet/with-broker.ts";
+import { type Connection, withBroker } from "../../server/fleet/with-broker.ts";
 import { isRetiredKey, retireClusterKey, sitePaths } from "../fleet/directory/secrets.ts";
 import { replaceCredentials } from "../fleet/enrol.ts";
 import { fetchClusterKey } from "./site.ts";
 import { readTheft } from "./theft.ts";
+
+/** The command's flags describe the site's connection to the broker, so the operator's has only its defaults. */
+const OWN_CONNECTION: Connection = {};
 
 /** Disables a site's credentials, and makes new ones for its next card. It needs no answer from the site. */
 export async function stolen(args: ParsedArguments): Promise<void> {
@@ -21,10 +24,9 @@ export async function stolen(args: ParsedArguments): Promise<void> {
   const { theft, staying } = await readTheft(args, site);
   const since = new Date(theft.sinceMs).toISOString();
   const kept = staying.join(", ") || "no box";
-  // The flags describe the site's connection to the broker, not the operator's.
-  const noFlags = { ...args, has: () => false, text: () => undefined };
-  const published = await readBroker(noFlags, site);
-  const warning = published?.report && (await checkClusterKey(noFlags, site, published.report.clusterKey));
+
+  const published = await readBroker(site);
+  const warning = published?.report && (await checkClusterKey(site, published.report.clusterKey));
   printNote(LOCKED_OUT);
   if (warning) printNote(`Warning: ${warning}`);
   if (canAsk(args))
@@ -67,26 +69,22 @@ export async function stolen(args: ParsedArguments): Promise<void> {
  * The new box needs the site's cluster key, whose id the site has `reported`. The thief can forge that, and send a false key too. So the
  * key is fetched only if this desk knows by itself that its copy is stale, because of an earlier theft. Resolves with a warning, or null.
  */
-async function checkClusterKey(
-  args: ParsedArguments,
-  site: string,
-  reported: string | undefined,
-): Promise<string | null> {
+async function checkClusterKey(site: string, reported: string | undefined): Promise<string | null> {
   const path = sitePaths(site).clusterKey;
   const { key } = readClusterKey(path);
   if (reported === hexKeyId(key)) return null;
   const stale = `The site's last report names another cluster key than ${path}. Unless the thief has forged that, the new box cannot join.`;
   if (!isRetiredKey(site, Buffer.from(key).toString("hex")))
     return `${stale} If someone has rotated the key on a box, stop now, and run trivet card first, which fetches it.`;
-  return fetchClusterKey(args, site).then(
+  return fetchClusterKey(OWN_CONNECTION, site).then(
     () => null,
     (error: unknown) => `${stale} The key cannot be fetched: ${messageOf(error)}`,
   );
 }
 
 /** Reads the site's documents and its last report. Resolves with null if the broker is unreachable. */
-function readBroker(args: ParsedArguments, site: string) {
-  return withBroker(args, async (broker) => {
+function readBroker(site: string) {
+  return withBroker(OWN_CONNECTION, async (broker) => {
     const { fleet, sites } = broker.fleet;
     const report = await broker.retainedOn(fleetTopics({ fleet, site }).status);
     return {

@@ -1,6 +1,6 @@
 import { randomBytes } from "node:crypto";
 import type { Socket } from "node:net";
-import { type ParsedArguments, printNote } from "../../cli/command.ts";
+import { printNote } from "../../cli/command.ts";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -19,7 +19,7 @@ import { ReliableStream, type Segment, SILENCE_MS } from "../../protocol/tunnel/
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import { FLEET_FILE, knownFleet } from "../../server/fleet/fleet-file.ts";
 import { SECRETS } from "../../server/fleet/secret-files.ts";
-import { withBroker, withBrokerLogin } from "../../server/fleet/with-broker.ts";
+import { type Connection, withBroker, withBrokerLogin } from "../../server/fleet/with-broker.ts";
 import { usersOf } from "../../server/gate/user-name.ts";
 import { withFreeUser } from "../fleet/broker/take-user.ts";
 import { type Person, readPerson, warnOfExpiry } from "../fleet/grants.ts";
@@ -28,7 +28,7 @@ const TUNNEL_ID_BYTES = 8;
 
 /** Connects to the broker as the person at this desk, and closes all tunnels when `act` has settled. */
 export async function withTunnels<T>(
-  args: ParsedArguments,
+  connection: Connection,
   act: (client: TunnelClient) => Promise<T>,
 ): Promise<T> {
   const person = readPerson(knownFleet());
@@ -38,9 +38,9 @@ export async function withTunnels<T>(
     return act(new TunnelClient(broker, person, scope)).finally(() => scope.close());
   };
   const { password, grant } = person;
-  if (password === null) return withBroker(args, run);
+  if (password === null) return withBroker(connection, run);
   return withFreeUser(usersOf(grant), SECRETS, (user) =>
-    withBrokerLogin(() => ({ user, password }), args, run),
+    withBrokerLogin(() => ({ user, password }), connection, run),
   ).catch((cause: unknown) => {
     if (!isTrivetError(cause, "broker-unreachable") || !/not authorized/i.test(cause.message)) throw cause;
     const advice = `The grant of ${grant.name} has expired, has been revoked or replaced, or is not on the server yet.`;

@@ -129,6 +129,9 @@ export async function keyForTables(args: ParsedArguments): Promise<void> {
     return app.name;
   };
   return key(
-    forApp(args, await withSession(args, claim, asOperator(knownFleet(), artifactKeyFlag().read(args)))),
+    forApp(
+      args,
+      await withSession(args, claim, asOperator(knownFleet(), artifactKeyFlag().read(args.text("key")))),
+    ),
   );
 }

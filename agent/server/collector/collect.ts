@@ -10,6 +10,7 @@ import { formatKeyLine } from "../../protocol/keys/signature.ts";
 import type { Database } from "../database/database.ts";
 import { MESSAGE_DAYS, OfficeStore } from "../database/office-store.ts";
 import { DEFAULT_FILE, openSqliteFile } from "../database/sqlite-file.ts";
+import { parseConnection } from "../fleet/connection-flags.ts";
 import { type Fleet, knownFleet, readFleet } from "../fleet/fleet-file.ts";
 import { COLLECTOR_KEY } from "../fleet/secret-files.ts";
 import { withBrokerAs } from "../fleet/with-broker.ts";
@@ -44,7 +45,7 @@ export function readInto(args: ParsedArguments): string | undefined {
 
 /** Runs `trivet fleet collect` until it is killed. It reconnects if the broker fails, or if `fleet.json` changes. */
 export async function collect(args: ParsedArguments): Promise<void> {
-  const key = COLLECTOR_KEY.read(args);
+  const key = COLLECTOR_KEY.read(args.text(COLLECTOR_KEY.name));
   const isOwn = parsePart(args.text("part") ?? "1/1");
   const { fleet: name } = knownFleet();
   const bytesPerDay = MIB * readAmount(args, QUOTA_FLAG, { usual: QUOTA_MIB, min: 1 });
@@ -78,7 +79,7 @@ export async function collect(args: ParsedArguments): Promise<void> {
         });
 
   const session = (): Promise<void> =>
-    withBrokerAs("collector", args, async (broker, { fleet }) => {
+    withBrokerAs("collector", parseConnection(args), async (broker, { fleet }) => {
       const sites = broker.sites.filter((site) => isOwn(sitePercentile(fleet, site)));
       const scope = new Scope(clock, (reason) =>
         logger.log("error", "The collector has failed.", { reason }),

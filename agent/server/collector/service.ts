@@ -47,7 +47,7 @@ export async function installService(args: ParsedArguments): Promise<void> {
   if (!existsSync(NODE))
     throw new UsageError("The service runs on the package trivet-node. Install that from Trivet's release");
   const { fleet } = knownFleet();
-  COLLECTOR_KEY.read(args);
+  COLLECTOR_KEY.read(args.text(COLLECTOR_KEY.name));
   const settings = readSettings(args);
   if (settings["into"]?.includes("://") === false)
     throw new UsageError(

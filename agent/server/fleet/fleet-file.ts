@@ -1,6 +1,6 @@
 import { existsSync, readFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import { type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { lockDirectory } from "../../core/membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
@@ -84,6 +84,11 @@ export function knownSite({ sites }: Fleet, site: string): string {
   throw new UsageError(`${FLEET_FILE} has no site ${site}${didYouMean(site, Object.keys(sites))}`);
 }
 
+/** Returns `sites` without empty names. Throws a `UsageError` if the fleet lacks one of them. */
+export function knownSites(fleet: Fleet, sites: readonly string[]): readonly string[] {
+  return sites.filter(Boolean).map((site) => knownSite(fleet, site));
+}
+
 /** The ids of the operator's keys. The last one is current, and the others are revoked. */
 export function keyIdsOf({ operators }: Fleet): readonly string[] {
   return operators.map((pem) => idOfKey(parseTrustedKey(pem, FLEET_FILE)));
@@ -94,11 +99,16 @@ export async function writeFleet(fleet: Fleet): Promise<void> {
 }
 
 /**
- * Wraps `run` so that it holds a lock on the working directory while it runs. The kernel releases the lock if the process is killed. The
- * wrapper rejects with `command-failed` if it cannot get the lock within `LOCK_TIMEOUT_MS`.
+ * Holds a lock on the working directory while `act` runs. The kernel releases the lock if the process is killed. Rejects with
+ * `command-failed` if it cannot get the lock within `LOCK_TIMEOUT_MS`.
  */
-export function exclusively<T>(run: (args: ParsedArguments) => Promise<T>): typeof run {
-  return (args) => lockFleet().then((lock) => run(args).finally(() => lock.release()));
+export async function exclusively<T>(act: () => Promise<T>): Promise<T> {
+  const lock = await lockFleet();
+  try {
+    return await act();
+  } finally {
+    await lock.release();
+  }
 }
 
 async function lockFleet(): ReturnType<typeof lockDirectory> {

@@ -1,6 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { existsSync } from "node:fs";
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { type FlagSpec, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseSigningKey } from "../../protocol/keys/signature.ts";
 
@@ -19,20 +19,23 @@ export function secretPath(name: string): string {
 export interface KeyFlag extends FlagSpec {
   readonly defaultPath: string;
   /** Throws a `UsageError` if the file is missing or unreadable, and `refused` if it has no Ed25519 key. */
-  read(args: ParsedArguments): KeyObject;
+  read(path?: string): KeyObject;
 }
 
 export function keyFlag(name: string, file: string, what: string): KeyFlag {
   const defaultPath = secretPath(file);
-  const read = (args: ParsedArguments): KeyObject => {
-    if (!args.has(name) && !existsSync(defaultPath))
+  const read = (given?: string): KeyObject => {
+    if (given === undefined && !existsSync(defaultPath))
       throw new UsageError(`There is no ${defaultPath} in this directory. Pass ${what} with --${name} FILE`);
-    const path = args.text(name) ?? defaultPath;
+    const path = given ?? defaultPath;
     return parseSigningKey(readTextFile(path), path);
   };
   return { name, placeholder: "FILE", doc: `${what} (default ${defaultPath})`, defaultPath, read };
 }
 export const COLLECTOR_KEY = keyFlag("key", "collector.key", "the collector's key");
+
+/** Holds the `USER:PASSWORD` with which the sites download from an operator's own registry. */
+export const REGISTRY_LOGIN_FILE = secretPath("registry.login");
 
 export function passwordPath(user: string): string {
   return secretPath(`${user}.password`);

@@ -1,52 +1,37 @@
 import { createPrivateKey, createPublicKey, type KeyObject, X509Certificate } from "node:crypto";
 import { existsSync } from "node:fs";
 import { readAuthorities } from "../../cli/agent-settings.ts";
-import { type FlagSpec, JSON_FLAG, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { BrokerAccess } from "../../protocol/link/broker-stream.ts";
 import { BROKER_URL_ALLOWED, type BrokerUrl, parseBrokerUrl } from "../../protocol/link/broker-url.ts";
 import { FleetBroker } from "./fleet-broker.ts";
-import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
+import { type Fleet, knownFleet } from "./fleet-file.ts";
 import { type OfficeUser, passwordPath, readPassword } from "./secret-files.ts";
 
-export const CLIENT_KEY: FlagSpec = {
-  name: "client-key",
-  placeholder: "FILE",
-  doc: "the private key of --client-cert (PEM)",
-};
-export const BROKER_CA: FlagSpec = {
-  name: "broker-ca",
-  placeholder: "FILE",
-  doc: "the CA that signs the broker's certificate (PEM; default: the one in fleet.json, or else the public CAs)",
-};
-
-/** The flags of commands that connect to the broker as the operator. */
-export const LOGIN_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "broker",
-    placeholder: "MQTT-URL",
-    doc: "the broker to connect to; put USER:PASSWORD@ before the host to log in (TRIVET_FLEET_BROKER; default: the one in fleet.json, with a password from secrets/)",
-  },
-  BROKER_CA,
-  { name: "client-cert", placeholder: "FILE", doc: "your TLS client certificate (PEM)" },
-  CLIENT_KEY,
-  { name: "proxy", placeholder: "URL", doc: "the HTTP proxy to connect through" },
-];
-
-/** The flags of a command that logs in to the broker and prints a result. */
-export const BROKER_FLAGS: readonly FlagSpec[] = [...LOGIN_FLAGS, JSON_FLAG];
+/**
+ * How to reach the fleet's broker and its registry, where that differs from what the fleet's directory says. It names files instead of
+ * holding their contents, so that a command that runs for long uses a renewed certificate when it reconnects.
+ */
+export interface Connection {
+  readonly url?: BrokerUrl | undefined;
+  readonly caFile?: string | undefined;
+  readonly certificateFiles?: { readonly chain: string; readonly key: string } | undefined;
+  readonly proxy?: string | undefined;
+  readonly registryLoginFile?: string | undefined;
+}
 
 export type BrokerAction<T> = (broker: FleetBroker, fleet: Fleet) => Promise<T>;
 
 /** Connects to the broker as the operator, and disconnects when `act` has settled. */
-export function withBroker<T>(args: ParsedArguments, act: BrokerAction<T>): Promise<T> {
-  return withBrokerAs("operator", args, act);
+export function withBroker<T>(connection: Connection, act: BrokerAction<T>): Promise<T> {
+  return withBrokerAs("operator", connection, act);
 }
 
 /** Like `withBroker`. It logs in as `user` if `secrets/` has that user's password, unless the broker's URL has another login. */
-export function withBrokerAs<T>(user: OfficeUser, args: ParsedArguments, act: BrokerAction<T>): Promise<T> {
-  return withBrokerLogin(() => findOfficeLogin(user), args, act);
+export function withBrokerAs<T>(user: OfficeUser, connection: Connection, act: BrokerAction<T>): Promise<T> {
+  return withBrokerLogin(() => findOfficeLogin(user), connection, act);
 }
 
 export function findOfficeLogin(user: OfficeUser): BrokerUrl["login"] {
@@ -56,67 +41,58 @@ export function findOfficeLogin(user: OfficeUser): BrokerUrl["login"] {
 /** Like `withBroker`. It logs in with the result of `findLogin`, unless the broker's URL has a login or names another broker. */
 export async function withBrokerLogin<T>(
   findLogin: () => BrokerUrl["login"],
-  args: ParsedArguments,
+  connection: Connection,
   act: BrokerAction<T>,
   fleet = knownFleet(),
 ): Promise<T> {
-  const { access, login } = resolveBroker(fleet, findLogin, args);
+  const { access, login } = resolveBroker(fleet, findLogin, connection);
   const broker = await FleetBroker.open(fleet, access, login);
   return act(broker, fleet).finally(() => broker.close());
 }
 
-/** Returns the broker and the login that the flags, the environment and the fleet's directory select. */
+/** Returns the broker and the login that `connection`, the environment and the fleet's directory select. */
 export function resolveBroker(
   fleet: Fleet,
   findLogin: () => BrokerUrl["login"],
-  args: ParsedArguments,
+  connection: Connection,
 ): { readonly access: BrokerAccess; readonly login: BrokerUrl["login"] } {
-  const url = args.text("broker") ?? (process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
-  const { broker: address, login } = parseBrokerFlag(url);
+  const { broker: address, login } =
+    connection.url ?? requireBrokerUrl(process.env["TRIVET_FLEET_BROKER"] || fleet.broker);
   // Send a stored password only to the fleet's own broker, so that a mistyped --broker cannot leak it.
   const stored = login === null && address === parseBrokerUrl(fleet.broker)?.broker ? findLogin() : null;
-  const authorities = readBrokerCa(args) ?? fleet.authorities;
-  const access = { broker: address, authorities, ...readConnectionOptions(args) };
+  const authorities = readBrokerCa(connection) ?? fleet.authorities;
+  const access = { broker: address, authorities, ...readConnectionOptions(connection) };
   return { access, login: login ?? stored };
 }
 
-export function readBrokerCa(args: ParsedArguments): string | null {
-  const path = args.text("broker-ca");
-  return path === undefined ? null : readAuthorities(path);
+export function readBrokerCa({ caFile }: Connection): string | null {
+  return caFile === undefined ? null : readAuthorities(caFile);
 }
 
-/** Returns the normalized URL of a broker for sites. Throws a `UsageError` if it has a login, or lacks the TLS that the flags need. */
-export function parseSiteBroker(url: string, args: ParsedArguments): string {
-  const { broker, login } = parseBrokerFlag(url);
+/** Returns the normalized URL of a broker for sites. Throws a `UsageError` if it has a login, or lacks the TLS that `connection` needs. */
+export function parseSiteBroker(fallbackUrl: string, connection: Connection): string {
+  const { broker, login } = connection.url ?? requireBrokerUrl(fallbackUrl);
   if (login !== null)
     throw new UsageError(
       "Remove USER:PASSWORD@ from --broker. A site logs in with its id and the password from trivet site create --password-file",
     );
-  if ((args.has("client-cert") || args.has("broker-ca")) && !/^(mqtts|wss):/.test(broker))
+  if ((connection.certificateFiles || connection.caFile !== undefined) && !/^(mqtts|wss):/.test(broker))
     throw new UsageError("--client-cert and --broker-ca need a broker with TLS: mqtts:// or wss://");
   return broker;
 }
 
-function parseBrokerFlag(url: string): BrokerUrl {
+/** Throws a `UsageError` if `url` is invalid. */
+export function requireBrokerUrl(url: string): BrokerUrl {
   const found = parseBrokerUrl(url);
   if (found === undefined) throw new UsageError(`--broker: ${BROKER_URL_ALLOWED}`);
   return found;
 }
 
-export function readConnectionOptions(args: ParsedArguments): Pick<BrokerAccess, "certificate" | "proxy"> {
-  const [chain, key, proxy = null] = ["client-cert", "client-key", "proxy"].map((flag) => args.text(flag));
-  if ((chain === undefined) !== (key === undefined))
-    throw new UsageError("--client-cert and --client-key must be used together");
-  if (proxy !== null && !isProxyUrl(proxy))
-    throw new UsageError(
-      "--proxy must be http://[USER:PASSWORD@]HOST:PORT. In the user name and password, write %25 for % and %23 for #",
-    );
-  return { certificate: chain && key ? readCertificate(chain, key) : null, proxy };
-}
-
-function isProxyUrl(text: string): boolean {
-  // A proxy URL has the same structure as a broker URL, so reuse that parser.
-  return /^http:\/\/(?!:)/.test(text) && parseBrokerUrl(text.replace(/^http/, "mqtt")) !== undefined;
+export function readConnectionOptions({
+  certificateFiles: files,
+  proxy,
+}: Connection): Pick<BrokerAccess, "certificate" | "proxy"> {
+  return { certificate: files ? readCertificate(files.chain, files.key) : null, proxy: proxy ?? null };
 }
 
 function readCertificate(chainPath: string, keyPath: string): BrokerAccess["certificate"] {
@@ -134,12 +110,6 @@ function readCertificate(chainPath: string, keyPath: string): BrokerAccess["cert
     );
   }
   return { chain, key };
-}
-
-/** Parses a flag's comma-separated list of sites. Throws a `UsageError` for an unknown site. */
-export function parseSitesFlag(args: ParsedArguments, flag: string, fleet: Fleet): readonly string[] {
-  const names = args.list(flag).flatMap((list) => list.split(","));
-  return names.filter(Boolean).map((site) => knownSite(fleet, site));
 }
 
 export function publicPem(key: KeyObject): string {

@@ -217,7 +217,7 @@ t.test("an endless body ends a command with the server's name and the limit", as
   const argumentsOf = (...words: readonly string[]) => parseArguments({ flags: COLLECTOR_FLAGS }, words, "");
   for (const status of [200, 401, 404, 500]) {
     const fleet = { registry: await endless(status), authorities: null } as Fleet;
-    await t.rejects(new Repository(fleet, "software/artifacts", null, argumentsOf()).listTags(), {
+    await t.rejects(new Repository(fleet, "software/artifacts", null, {}).listTags(), {
       code: "command-failed",
       message: /^Cannot use the registry .* exceeds .*\d+ bytes/,
     });

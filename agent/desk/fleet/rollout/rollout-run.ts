@@ -1,6 +1,13 @@
 import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import { EXIT_CODE, type ParsedArguments, printNote, printResult, UsageError } from "../../../cli/command.ts";
+import {
+  EXIT_CODE,
+  type ParsedArguments,
+  parseCommaList,
+  printNote,
+  printResult,
+  UsageError,
+} from "../../../cli/command.ts";
 import { durationFlag } from "../../../cli/duration-flag.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
 import { formatClock, showStatus, showWhile } from "../../../cli/transfer.ts";
@@ -10,9 +17,10 @@ import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { ruleMatches } from "../../../protocol/documents/desired-state.ts";
 import { formatVersion } from "../../../protocol/documents/format-version.ts";
+import { parseConnection } from "../../../server/fleet/connection-flags.ts";
 import { describeSites } from "../../../server/fleet/describe-sites.ts";
-import { knownFleet } from "../../../server/fleet/fleet-file.ts";
-import { parseSitesFlag, withBroker, withBrokerAs } from "../../../server/fleet/with-broker.ts";
+import { knownFleet, knownSites } from "../../../server/fleet/fleet-file.ts";
+import { withBroker, withBrokerAs } from "../../../server/fleet/with-broker.ts";
 import { bytesOf, parseRollout, type Rollout, type RolloutStep } from "./rollout.ts";
 import { describeProgress, type SiteProgress, sitesAt } from "./site-progress.ts";
 import { fleetSubject, type SiteView, type Subject } from "./subject.ts";
@@ -329,7 +337,7 @@ export const DEADLINE = durationFlag({
 export async function rollOut(args: ParsedArguments, path = args.operand): Promise<number> {
   const run = loadRun(path, args);
   return reconnecting((onConnected) =>
-    withBrokerAs("rollout", args, async (broker) => {
+    withBrokerAs("rollout", parseConnection(args), async (broker) => {
       onConnected();
       const outcome = await run.run(fleetSubject(broker, run.rollout));
       printResult(args, outcome, describeOutcome(outcome));
@@ -382,7 +390,7 @@ export async function undo(args: ParsedArguments): Promise<number> {
       "Specify the rollout: trivet rollout undo FILE.rollout. To revert trivet fleet publish, publish the previous file with --replace",
     );
   const run = loadRun(only, args);
-  return withBroker(args, async (broker) => {
+  return withBroker(parseConnection(args), async (broker) => {
     const { isUndone, sites } = await run.undo(fleetSubject(broker, run.rollout));
     const text = `Restored the previous document on the broker: ${describeProgress(sites)}`;
     printResult(args, { isUndone, sites }, text);
@@ -401,7 +409,7 @@ function loadRun(path: string, args: ParsedArguments): RolloutRun {
   if (rollout.fleet !== fleet.fleet)
     throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is for ${fleet.fleet}`);
   return new RolloutRun({
-    ...parseRunFlags(args, parseSitesFlag(args, "skip", fleet)),
+    ...parseRunFlags(args, knownSites(fleet, parseCommaList(args, "skip"))),
     rollout,
     statePath: `${path}.sites`,
   });

@@ -27,7 +27,7 @@ export function isOldFleet(fleet: Fleet): boolean {
 /** Returns `fleet.json` with the fields that have been added since. Throws a `UsageError` if a key is missing. */
 export function completeFleet(fleet: Fleet, host: string, args: ParsedArguments): Fleet {
   const artifactKey = `${artifactKeyFlag().defaultPath}.pem`;
-  const grantKey = readGrantKey(args, fleet);
+  const grantKey = readGrantKey(args.text("grant-key"), fleet);
   // The registry takes the place of the old web server, whose port the operator may have changed.
   const updates = URL.parse(fleet.updates ?? "");
   const registry = updates?.hostname === host ? updates.origin : formatUrl("https", host, WEB_PORT);
