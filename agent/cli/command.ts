@@ -292,6 +292,14 @@ export const JSON_FLAG: FlagSpec = { name: "json", doc: "print the result as JSO
  */
 type Text = string | readonly string[];
 
+/** How a command has ended. `result` is what `--json` prints. */
+export interface Output {
+  readonly result: unknown;
+  readonly text: Text;
+  /** Absent on success. */
+  readonly exitCode?: number;
+}
+
 /** Prints `result` as JSON if --json was given, and `text` otherwise. */
 export function printResult(args: ParsedArguments, result: unknown, text: Text): void {
   printLines(args.has("json") ? JSON.stringify(result, null, 2) : text);

@@ -4,7 +4,7 @@ import { rename, rm } from "node:fs/promises";
 import { basename } from "node:path";
 import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
-import { type ParsedArguments, printResult, UsageError } from "../cli/command.ts";
+import { type Output, UsageError } from "../cli/command.ts";
 import { writeSigningKey } from "../cli/commands/key.ts";
 import { readTextFile } from "../cli/read-text-file.ts";
 import { replaceFileAt } from "../platform/files/atomic-file.ts";
@@ -20,10 +20,9 @@ import {
   type Trust,
   type Vouched,
 } from "../protocol/keys/succession.ts";
-import { parseConnection } from "../server/fleet/connection-flags.ts";
 import type { FleetBroker } from "../server/fleet/fleet-broker.ts";
 import { FLEET_FILE, type Fleet, knownFleet, writeFleet } from "../server/fleet/fleet-file.ts";
-import { findOfficeLogin, publicPem, withBroker } from "../server/fleet/with-broker.ts";
+import { type Connection, findOfficeLogin, publicPem, withBroker } from "../server/fleet/with-broker.ts";
 import { handOverCatalog, rekeySealing } from "./apps/keys.ts";
 import { recordAtDesk } from "./fleet/directory/desk-log.ts";
 import { DOCUMENT_FILE, editDocument } from "./fleet/directory/document-file.ts";
@@ -52,31 +51,32 @@ const SIGNING_KEYS = {
   artifact: { path: artifactKeyFlag().defaultPath, findKept: readPublishedManifests },
 };
 
+export const REPLACEABLE_KEYS = ["grant", "artifact", "sealing", "ca"] as const;
+
+export interface RekeyRequest {
+  readonly which: (typeof REPLACEABLE_KEYS)[number];
+  readonly connection: Connection;
+  /** The fleet's key, unless that is the one in `secrets/`. */
+  readonly keyFile: string | undefined;
+}
+
 /** Runs `trivet fleet rekey`. */
-export async function rekeyFleet(args: ParsedArguments): Promise<void> {
-  const which = args.operand;
-  if (which === "ca") return rekeyServer(args);
-  if (which === "sealing") return rekeySealing(args);
-  if (which === "grant" || which === "artifact")
-    return withBroker(parseConnection(args), (broker) => succeed(which, broker, args));
-  throw new UsageError(
-    `Cannot replace ${JSON.stringify(which)}: choose grant, artifact, sealing or ca. For the fleet key, use trivet fleet publish --new-key`,
-  );
+export async function rekeyFleet(request: RekeyRequest): Promise<Output> {
+  const { which, connection } = request;
+  if (which === "ca") return rekeyServer();
+  if (which === "sealing") return rekeySealing(connection);
+  return withBroker(connection, (broker) => succeed(which, broker, request));
 }
 
 /** Publishes a succession. The old key stays in place until the end, so an interrupted run can be repeated, and then uses the same new key. */
 async function succeed(
   which: keyof typeof SIGNING_KEYS,
   broker: FleetBroker,
-  args: ParsedArguments,
-): Promise<void> {
+  { connection, keyFile }: RekeyRequest,
+): Promise<Output> {
   const { fleet } = broker;
   const { path, findKept } = SIGNING_KEYS[which];
-  const { key: fleetKey } = readSigners(
-    { keyFile: args.text("key"), newKeyFile: args.text("new-key") },
-    fleet,
-    { fleet: fleet.fleet, version: 1 },
-  );
+  const { key: fleetKey } = readSigners({ keyFile }, fleet, { fleet: fleet.fleet, version: 1 });
   if (!existsSync(path))
     throw new UsageError(
       `There is no ${path}, and the sites accept a new key only if the old one has signed it`,
@@ -99,7 +99,7 @@ async function succeed(
   const isRecorded = followSuccessions([old], earlier).keys.some((each) => idOfKey(each) === idOfKey(key));
   if (!isRecorded && idOfKey(trusted) !== idOfKey(old))
     throw new UsageError(`${path} is not the fleet's current ${which} key`);
-  const kept = await findKept(broker, followSuccessions([old], earlier), args);
+  const kept = await findKept(broker, followSuccessions([old], earlier), connection);
   const chain = isRecorded
     ? earlier
     : [
@@ -117,17 +117,21 @@ async function succeed(
   await recordAtDesk("key replaced", { key: which, from: idOfKey(old), to: idOfKey(key) });
   await writeFleet({ ...fleet, successions, ...(which === "grant" && { grantKey: publicPem(key) }) });
   await broker.publish("", document);
-  const apps = which === "artifact" ? await handOverCatalog(args, { ...fleet, successions }, old, key) : [];
+  const apps =
+    which === "artifact" ? await handOverCatalog(connection, { ...fleet, successions }, old, key) : [];
   await updateDocumentFile(before, { ...before, version });
   await replaceFileAt(`${path}.pem`, publicPem(key));
   await rename(nextPath, path);
   await rm(`${nextPath}.pem`, { force: true });
   const names = [...kept.map(({ name }) => name), ...apps];
-  printResult(args, { keyId: idOfKey(key), version, kept: names }, [
-    `Replaced ${path}, and published that. Back it up, and pass it and ${FLEET_FILE} on to any other desk.`,
-    `Of what the old key has signed, the sites will accept only: ${names.join(", ") || "nothing"}.`,
-    "A site trusts the old key until trivet fleet status shows it as applied. Offline sites follow when they connect.",
-  ]);
+  return {
+    result: { keyId: idOfKey(key), version, kept: names },
+    text: [
+      `Replaced ${path}, and published that. Back it up, and pass it and ${FLEET_FILE} on to any other desk.`,
+      `Of what the old key has signed, the sites will accept only: ${names.join(", ") || "nothing"}.`,
+      "A site trusts the old key until trivet fleet status shows it as applied. Offline sites follow when they connect.",
+    ],
+  };
 }
 
 /** Returns the order in each site file. Its card may still be on the way to the site. */
@@ -143,13 +147,17 @@ function listOrders({ sites }: Fleet): readonly Vouched[] {
 async function readPublishedManifests(
   broker: FleetBroker,
   { keys, kept }: Trust,
-  args: ParsedArguments,
+  connection: Connection,
 ): Promise<readonly Vouched[]> {
   const documents = [...(await broker.documents(["", ...broker.sites])).values()];
   const entries = new Map(documents.flatMap(listSoftware).map((entry) => [entry.sha256, entry]));
   const manifests: Vouched[] = [];
   for (const entry of entries.values()) {
-    const { manifest, manifestBytes: signed, signatures } = await readArtifact(entry, broker.fleet, args);
+    const {
+      manifest,
+      manifestBytes: signed,
+      signatures,
+    } = await readArtifact(entry, broker.fleet, connection);
     const name = `${manifest.name} ${manifest.version}`;
     // The fleet key alone must not be enough to get software signed.
     if (!isKept(signed, kept) && findSigners("artifact", signed, signatures, keys).length === 0)
@@ -162,10 +170,10 @@ async function readPublishedManifests(
 }
 
 /** Reads the head of an artifact, from the fleet's registry or from this directory, and checks the hash of the whole file. */
-async function readArtifact({ from, sha256 }: SoftwareEntry, fleet: Fleet, args: ParsedArguments) {
+async function readArtifact({ from, sha256 }: SoftwareEntry, fleet: Fleet, connection: Connection) {
   const name = basename(decodeURIComponent(new URL(from).pathname));
   const repository = fleet.hasServer
-    ? new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), parseConnection(args))
+    ? new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), connection)
     : null;
   const file =
     repository?.urlOf({ sha256 }) === from
@@ -185,7 +193,7 @@ async function readArtifact({ from, sha256 }: SoftwareEntry, fleet: Fleet, args:
   );
 }
 
-async function rekeyServer(args: ParsedArguments): Promise<void> {
+async function rekeyServer(): Promise<Output> {
   const fleet = knownFleet();
   if (!fleet.hasServer)
     throw new UsageError("This fleet uses a broker of your own, so Trivet does not have its CA");
@@ -196,10 +204,13 @@ async function rekeyServer(args: ParsedArguments): Promise<void> {
     ...document,
     broker: { url: document.broker?.url ?? fleet.broker, authorities },
   }));
-  printResult(args, { authorities }, [
-    "Replaced the server's CA and its TLS key. The old CA vouches for the new one, so every site can still connect. Next steps:",
-    `- Run sudo ${SERVER}/install.sh. If the server is another machine, copy ${SERVER}/ there first.`,
-    `- Run trivet fleet publish. ${DOCUMENT_FILE} now tells the sites to trust only the new CA.`,
-    `- Then pass ${FLEET_FILE} on to every other desk and collector. They trust the old CA until they have it.`,
-  ]);
+  return {
+    result: { authorities },
+    text: [
+      "Replaced the server's CA and its TLS key. The old CA vouches for the new one, so every site can still connect. Next steps:",
+      `- Run sudo ${SERVER}/install.sh. If the server is another machine, copy ${SERVER}/ there first.`,
+      `- Run trivet fleet publish. ${DOCUMENT_FILE} now tells the sites to trust only the new CA.`,
+      `- Then pass ${FLEET_FILE} on to every other desk and collector. They trust the old CA until they have it.`,
+    ],
+  };
 }

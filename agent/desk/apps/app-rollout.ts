@@ -1,5 +1,5 @@
 import { isDeepStrictEqual } from "node:util";
-import { EXIT_CODE, type ParsedArguments, printResult } from "../../cli/command.ts";
+import { EXIT_CODE, type Output } from "../../cli/command.ts";
 import { type AppDocument, signAppDocument, type Target } from "../../protocol/apps/app-document.ts";
 import { readEvidence } from "../../protocol/apps/app-report.ts";
 import { hashDocument } from "../../protocol/reports/report-format.ts";
@@ -8,20 +8,21 @@ import {
   describeOutcome,
   exitCodeOf,
   log,
+  NEVER_STOP,
   RolloutRun,
-  type RunOptions,
+  type RunLimits,
   reconnecting,
 } from "../fleet/rollout/rollout-run.ts";
 import type { SiteProgress } from "../fleet/rollout/site-progress.ts";
 import type { SiteView, Subject } from "../fleet/rollout/subject.ts";
 import type { AppAtSite, PublishedApp } from "./published-app.ts";
-import { withSession } from "./session.ts";
+import { Session } from "./session.ts";
 
 const NO_REPORT =
   "it has not reported on this app. Its boxes may lack the artifact key: see trivet fleet status";
 
 /** A change to an app's document. */
-export interface AppChange extends Omit<RunOptions, "rollout" | "statePath"> {
+export interface AppChange extends RunLimits {
   readonly app: string;
   readonly rollout: Rollout;
   /** The sites that the change is for, or null for all. */
@@ -79,27 +80,26 @@ export function withTargets(
     : { ...document, sites: { ...document.sites, ...own } };
 }
 
-/** Runs the change's rollout, prints the outcome, and resolves with the exit code. */
-export function rollOutApp(args: ParsedArguments, change: AppChange): Promise<number> {
+/** Runs the change's rollout. It closes `prepared`, and makes its own connections, because a rollout must survive the loss of one. */
+export async function rollOutApp(prepared: Session, change: AppChange): Promise<Output> {
+  await prepared.close();
   const run = new RolloutRun({ ...change, statePath: null });
-  return reconnecting((onConnected) =>
-    withSession(args, async (session) => {
-      onConnected();
-      const subject = new AppSubject(await session.open(change.app), change);
-      const { isUndone, sites: all } = await run.run(subject);
-      const outcome = { isUndone, sites: all.filter(({ site }) => change.sites?.includes(site) ?? true) };
-      const { cause } = subject;
-      if (cause !== null)
-        log(`At ${cause.site}: ${cause.reason}${cause.evidence ? `\n${cause.evidence}` : ""}`);
-      printResult(
-        args,
-        { app: change.app, release: change.release, ...outcome, cause },
-        describeOutcome(outcome),
-      );
-      const hasFailed = outcome.sites.some(({ stage }) => stage === "failed");
-      return hasFailed && change.stopAt === 100 ? EXIT_CODE.failed : exitCodeOf(outcome);
-    }),
-  );
+  return reconnecting(async (onConnected) => {
+    await using session = await Session.connect(prepared.access);
+    onConnected();
+    const subject = new AppSubject(await session.open(change.app), change);
+    const { isUndone, sites: all } = await run.run(subject);
+    const outcome = { isUndone, sites: all.filter(({ site }) => change.sites?.includes(site) ?? true) };
+    const { cause } = subject;
+    if (cause !== null)
+      log(`At ${cause.site}: ${cause.reason}${cause.evidence ? `\n${cause.evidence}` : ""}`);
+    const hasFailed = outcome.sites.some(({ stage }) => stage === "failed");
+    return {
+      result: { app: change.app, release: change.release, ...outcome, cause },
+      text: describeOutcome(outcome),
+      exitCode: hasFailed && change.stopAt === NEVER_STOP ? EXIT_CODE.failed : exitCodeOf(outcome),
+    };
+  });
 }
 
 class AppSubject implements Subject {

@@ -1,13 +1,12 @@
-import { type FlagSpec, type ParsedArguments, printNote, UsageError } from "../../cli/command.ts";
-import { durationFlag } from "../../cli/duration-flag.ts";
+import { type Output, printNote, UsageError } from "../../cli/command.ts";
 import { parse } from "../../core/config/schema.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AppDocument, NOT_INSTALLED, type Target, targetOf } from "../../protocol/apps/app-document.ts";
 import { APP_NAME, type CatalogEntry, entryOf } from "../../protocol/apps/catalog.ts";
+import type { Release } from "../../protocol/apps/release.ts";
 import { ARCHITECTURES } from "../../protocol/artifacts/artifact-policy.ts";
-import { parseShares } from "../fleet/publish.ts";
-import { DEADLINE, log } from "../fleet/rollout/rollout-run.ts";
-import { type AppChange, prepareSteps, rollOutApp, withTargets } from "./app-rollout.ts";
+import { log, NEVER_STOP } from "../fleet/rollout/rollout-run.ts";
+import { prepareSteps, rollOutApp, withTargets } from "./app-rollout.ts";
 import {
   assertAllowed,
   countFetched,
@@ -19,20 +18,23 @@ import {
 } from "./contents.ts";
 import { pathOfBlob, pinImages } from "./images.ts";
 import type { PublishedApp } from "./published-app.ts";
-import { type Session, withApp } from "./session.ts";
+import { type AppRequest, Session } from "./session.ts";
 import {
-  checkerOf,
+  assertKnownSites,
   draftRelease,
   groupFor,
+  type Proposal,
+  planRelease,
   pushRelease,
+  type ReleasePlan,
+  readBaseline,
   readIfIntact,
-  readSites,
-  type Shipment,
+  type ShipRequest,
   ship,
   targetFor,
   withRelease,
 } from "./ship.ts";
-import { readSource } from "./source.ts";
+import { readSource, type Source, type SourceRequest } from "./source.ts";
 import { patchTables } from "./table-lists.ts";
 
 /** The commands that change which release the sites run. */
@@ -41,73 +43,90 @@ const DEFAULT_ARCHITECTURE = "arm64";
 /** Trivet and Kubernetes have their own objects there. */
 const RESERVED_NAMESPACE = /^(?:kube-.*|trivet(?:-.*)?)$/;
 
-export const SITES_FLAG: FlagSpec = {
-  name: "sites",
-  placeholder: "SITES",
-  doc: "change only these sites (comma-separated)",
-};
-export const NAMESPACE_FLAG: FlagSpec = {
-  name: "namespace",
-  placeholder: "NAME",
-  doc: "the namespace of a new app (default: its name)",
-};
-export const TIMEOUT = durationFlag({
-  name: "timeout",
-  doc: "how long a site waits for each hook, and then for the pods",
-  default: "5m",
-  minMs: 1_000,
-  maxMs: 86_400_000,
-});
+export interface DeployRequest extends ShipRequest {
+  readonly source: SourceRequest;
+  /** The default is the team's app, or else the source's name. */
+  readonly name: string | undefined;
+  readonly namespace: string | undefined;
+  /** Empty for those of the fleet's boxes. */
+  readonly architectures: readonly string[];
+  readonly timeoutS: number;
+}
 
-/** Makes a release of the operands, and rolls it out. Resolves with the exit code. */
-export async function deploy(args: ParsedArguments): Promise<number> {
-  const shares = parseShares(args);
-  const timeoutS = Math.ceil(TIMEOUT.readMs(args) / 1_000);
-  const source = await readSource(args);
-  return ship(args, shares, async (session) => {
-    const name = args.text("name") ?? session.shipper.app ?? source.name;
-    const app = await session.open(name, findEntry(session, name, args));
-    if (app.entry.tables)
-      throw new UsageError(`${name} holds tables. Use trivet table publish, or choose another --name`);
-    const propose: Shipment["propose"] = async (current) => {
-      const rendered = (await source.render(name, app.entry.namespace)).filter(isApplied);
-      if (rendered.length === 0)
-        throw new UsageError(`The app has no objects. To remove it, run trivet app remove ${name}`);
-      assertAllowed(rendered, app.entry);
-      printNote(warnOfOldSeals([rendered, source.siteValues], [app.sealingKey]));
-      const architectures = await findArchitectures(app, args);
-      const { objects, images } = await pinImages(rendered, source.archives, architectures);
-      const contents = {
-        objects: sealSecrets(objects, app),
-        images,
-        tables: [],
-        siteValues: source.siteValues,
-        timeoutS,
-      };
-      return {
-        contents,
-        description: source.description,
-        uploads: listBlobs(contents).map((blob) => ({ ...blob, source: pathOfBlob(blob) })),
-        changes: listChanges(current, contents, app.entry.namespace),
-        isSameAs: (other) => listChanges(other, contents, app.entry.namespace).length === 0,
-        countFetched: (ownBytes) => countFetched(current, contents, ownBytes, architectures),
-      };
-    };
-    return { app, entries: session.names.includes(name) ? {} : { [name]: app.entry }, propose };
-  });
+/** A change that reaches its sites in one step. */
+export interface ChangeRequest extends AppRequest {
+  /** Null for all sites. */
+  readonly sites: readonly string[] | null;
+  readonly deadlineMs: number;
+}
+
+export interface RollBackRequest extends ChangeRequest {
+  readonly release: number | undefined;
+}
+
+/** Makes a release of a source, and rolls it out. */
+export async function deploy(request: DeployRequest): Promise<Output> {
+  const source = await readSource(request.source);
+  await using session = await Session.connect(request.access);
+  const plan = await planDeploy(session, source, request);
+  return await ship(session, plan);
+}
+
+export async function planDeploy(
+  session: Session,
+  source: Source,
+  request: DeployRequest,
+): Promise<ReleasePlan> {
+  const name = request.name ?? session.shipper.app ?? source.name;
+  const app = await session.open(name, findEntry(session, name, request.namespace));
+  if (app.entry.tables)
+    throw new UsageError(`${name} holds tables. Use trivet table publish, or choose another --name`);
+  const entries = session.names.includes(name) ? {} : { [name]: app.entry };
+  const current = await readBaseline(app, request);
+  const proposal = await proposeSource(app, source, current, request);
+  return planRelease({ app, entries }, proposal, request);
+}
+
+async function proposeSource(
+  app: PublishedApp,
+  source: Source,
+  current: Release | null,
+  request: DeployRequest,
+): Promise<Proposal> {
+  const { name, entry } = app;
+  const rendered = (await source.render(name, entry.namespace)).filter(isApplied);
+  if (rendered.length === 0)
+    throw new UsageError(`The app has no objects. To remove it, run trivet app remove ${name}`);
+  assertAllowed(rendered, entry);
+  printNote(warnOfOldSeals([rendered, source.siteValues], [app.sealingKey]));
+  const architectures =
+    request.architectures.length > 0 ? request.architectures : await findArchitectures(app);
+  const { objects, images } = await pinImages(rendered, source.archives, architectures);
+  const contents = {
+    objects: sealSecrets(objects, app),
+    images,
+    tables: [],
+    siteValues: source.siteValues,
+    timeoutS: request.timeoutS,
+  };
+  return {
+    contents,
+    description: source.description,
+    uploads: listBlobs(contents).map((blob) => ({ ...blob, source: pathOfBlob(blob) })),
+    changes: listChanges(current, contents, entry.namespace),
+    isSameAs: (other) => listChanges(other, contents, entry.namespace).length === 0,
+    countFetched: (ownBytes) => countFetched(current, contents, ownBytes, architectures),
+  };
 }
 
 /** Makes a new release with an earlier one's contents. Without a number, it ends an unfinished rollout, or else undoes the last release. */
-export function rollBack(args: ParsedArguments): Promise<number> {
-  return changeAtOnce(args, async (app, sites) => {
+export function rollBack(request: RollBackRequest): Promise<Output> {
+  const { release: given, sites } = request;
+  return changeAtOnce(request, async (app) => {
     const { rollout, ...stable } = app.document;
-    const [, given] = args.operands;
-    if (given !== undefined && !/^[1-9]\d*$/.test(given))
-      throw new UsageError("The release must be a number from trivet app history");
     if (given === undefined && rollout !== undefined && sites === null) return stable;
     const present = targetFor(app.document, sites).release;
-    const number =
-      given === undefined ? present && (await app.readRelease(present))?.replaces : Number(given);
+    const number = given ?? (present && (await app.readRelease(present))?.replaces);
     if (!number)
       throw new TrivetError(
         "not-found",
@@ -127,44 +146,47 @@ export function rollBack(args: ParsedArguments): Promise<number> {
 }
 
 /** Restarts the app's pods, or tries a failed release again. */
-export function bump(counter: "restart" | "attempt"): (args: ParsedArguments) => Promise<number> {
-  return (args) =>
-    changeAtOnce(args, async ({ document, name, nextVersion }, sites) => {
-      if (document.rollout !== undefined)
-        throw new TrivetError(
-          "conflict",
-          `A rollout of ${name} is unfinished. Deploy again to finish it, or run trivet app rollback ${name}.`,
-        );
-      const bumped = (target: Target): Target => ({ ...target, [counter]: nextVersion });
-      const exceptions = withTargets(document, sites ?? Object.keys(document.sites), (site) =>
-        bumped(targetOf(document, site)),
+export function bump(request: ChangeRequest, counter: "restart" | "attempt"): Promise<Output> {
+  const { sites } = request;
+  return changeAtOnce(request, async ({ document, name, nextVersion }) => {
+    if (document.rollout !== undefined)
+      throw new TrivetError(
+        "conflict",
+        `A rollout of ${name} is unfinished. Deploy again to finish it, or run trivet app rollback ${name}.`,
       );
-      return sites === null ? { ...exceptions, all: bumped(document.all) } : exceptions;
-    });
+    const bumped = (target: Target): Target => ({ ...target, [counter]: nextVersion });
+    const exceptions = withTargets(document, sites ?? Object.keys(document.sites), (site) =>
+      bumped(targetOf(document, site)),
+    );
+    return sites === null ? { ...exceptions, all: bumped(document.all) } : exceptions;
+  });
 }
 
-export function remove(args: ParsedArguments): Promise<number> {
-  return changeAtOnce(args, async ({ document }, sites) => withTargets(document, sites, () => NOT_INSTALLED));
+export function remove(request: ChangeRequest): Promise<Output> {
+  return changeAtOnce(request, async ({ document }) =>
+    withTargets(document, request.sites, () => NOT_INSTALLED),
+  );
 }
 
 /** Publishes a change in one step, and waits for the sites. It is not undone if they fail, since it is usually a repair itself. */
 async function changeAtOnce(
-  args: ParsedArguments,
-  change: (app: PublishedApp, sites: readonly string[] | null) => Promise<AppDocument>,
-): Promise<number> {
-  const flags = { soakMs: 0, deadlineMs: DEADLINE.readMs(args), stopAt: 100, skipped: [] };
-  const prepared = await withApp(args, async (app): Promise<AppChange> => {
-    const sites = readSites(args, "sites", await checkerOf(app));
-    const after = await change(app, sites);
-    const target = targetFor(after, sites);
-    const rollout = await prepareSteps(app, after, target, [], groupFor(sites));
-    return { ...flags, app: app.name, sites, release: target.release?.number ?? null, rollout };
-  });
-  return rollOutApp(args, prepared);
+  request: ChangeRequest,
+  change: (app: PublishedApp) => Promise<AppDocument>,
+): Promise<Output> {
+  const { sites, deadlineMs } = request;
+  await using session = await Session.connect(request.access);
+  const app = await session.open(request.app);
+  await assertKnownSites(app, { sites });
+  const after = await change(app);
+  const target = targetFor(after, sites);
+  const rollout = await prepareSteps(app, after, target, [], groupFor(sites));
+  const limits = { soakMs: 0, deadlineMs, stopAt: NEVER_STOP, skipped: [] };
+  const release = target.release?.number ?? null;
+  return await rollOutApp(session, { ...limits, app: app.name, sites, release, rollout });
 }
 
 /** Returns the app's entry in the catalog, or the one that a new app gets. Throws a `UsageError`. */
-export function findEntry({ catalog }: Session, name: string, args: ParsedArguments): CatalogEntry {
+export function findEntry({ catalog }: Session, name: string, wantedNamespace?: string): CatalogEntry {
   parse(
     APP_NAME,
     name,
@@ -174,7 +196,7 @@ export function findEntry({ catalog }: Session, name: string, args: ParsedArgume
       ),
   );
   const known = catalog && entryOf(catalog, name);
-  const namespace = args.text(NAMESPACE_FLAG.name) ?? known?.namespace ?? name;
+  const namespace = wantedNamespace ?? known?.namespace ?? name;
   if (known && known.namespace !== namespace)
     throw new UsageError(
       `${name} is in the namespace ${known.namespace}. An app cannot move, because its volumes would stay behind`,
@@ -190,11 +212,7 @@ export function findEntry({ catalog }: Session, name: string, args: ParsedArgume
   return { namespace, sinceS: 0 };
 }
 
-async function findArchitectures(app: PublishedApp, args: ParsedArguments): Promise<readonly string[]> {
-  const given = args.list("arch").flatMap((list) => list.split(","));
-  if (given.some((arch) => !ARCHITECTURES.includes(arch)))
-    throw new UsageError(`--arch must be among ${ARCHITECTURES.join(", ")}`);
-  if (given.length > 0) return [...new Set(given)].sort();
+async function findArchitectures(app: PublishedApp): Promise<readonly string[]> {
   const { broker, shipper } = app.session;
   const reportsOf = (
     sites: ReadonlyMap<

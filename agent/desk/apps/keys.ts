@@ -1,21 +1,13 @@
 import { generateKeyPairSync, type KeyObject } from "node:crypto";
-import {
-  type FlagSpec,
-  type ParsedArguments,
-  parseChoice,
-  printResult,
-  UsageError,
-} from "../../cli/command.ts";
-import { durationFlag } from "../../cli/duration-flag.ts";
+import { type Output, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { APP_ROLES, type CatalogEntry } from "../../protocol/apps/catalog.ts";
+import type { APP_ROLES, CatalogEntry } from "../../protocol/apps/catalog.ts";
 import { isSecret, listSealed } from "../../protocol/apps/placeholders.ts";
 import { seal } from "../../protocol/keys/sealing.ts";
 import { formatKeyLine, parseTrustedKey } from "../../protocol/keys/signature.ts";
 import { FLEET_FILE, type Fleet, knownFleet, knownSite, toText } from "../../server/fleet/fleet-file.ts";
-import { publicPem } from "../../server/fleet/with-broker.ts";
+import { type Connection, publicPem } from "../../server/fleet/with-broker.ts";
 import { recordAtDesk } from "../fleet/directory/desk-log.ts";
 import { artifactKeyFlag, newPassword, SEALING_KEY, SECRET_MODE } from "../fleet/directory/secrets.ts";
 import { assertServerPresent, COPY_SERVER, setTeamLogin } from "../fleet/directory/server.ts";
@@ -23,87 +15,67 @@ import { readSecret } from "../fleet/publish.ts";
 import { assertAllowed } from "./contents.ts";
 import { findEntry } from "./deploy.ts";
 import type { PublishedApp } from "./published-app.ts";
-import { type Session, withSession } from "./session.ts";
+import { type Access, type AppRequest, Session } from "./session.ts";
 import { asOperator, type TeamKey } from "./shipper.ts";
 
-const DEFAULT_NAME = "team";
-const DAYS = durationFlag({
-  name: "days",
-  doc: "how long the key is valid",
-  default: "365d",
-  maxMs: 3_650 * 86_400_000,
-  bareUnit: "d",
-});
-
-export const KEY_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "name",
-    placeholder: "NAME",
-    doc: `tells a team's keys apart; a key with the same name is replaced (default ${DEFAULT_NAME})`,
-  },
-  { name: "revoke", doc: "revoke the key with this name. What it has shipped keeps running" },
-  DAYS,
-];
-
-export const LIMIT_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "role",
-    placeholder: `none|${APP_ROLES.join("|")}`,
-    doc: "the app's highest role in the site's SQL (default: as before, or none)",
-  },
-  {
-    name: "host",
-    placeholder: "PATTERN",
-    isList: true,
-    doc: "a host name that the app's Ingresses may use, where * stands for any text; repeatable (default: as before, or APP.*)",
-  },
-];
-
-/** Makes or revokes a team's key. Only the operator can, in the fleet's directory. */
-export function key(args: ParsedArguments): Promise<void> {
-  const fleet = knownFleet();
-  const name = args.text("name") ?? DEFAULT_NAME;
-  if (plainName.parse(name) === undefined) throw new UsageError(`--name: ${plainName.allowed}`);
-  assertServerPresent(fleet);
-  const act = async (session: Session): Promise<void> => {
-    const app = await session.open(
-      args.operand,
-      args.has("revoke") ? undefined : findEntry(session, args.operand, args),
-    );
-    const known = app.entry.team?.keys ?? [];
-    const keys = known.filter((each) => each.name !== name && 1_000 * each.expiresS > Date.now());
-    const entry = keys.length < known.length ? app.withdrawn : app.entry;
-    if (!args.has("revoke"))
-      return createKey(session, app, name, { ...entry, team: { ...readLimits(app, args), keys } }, args);
-    if (!entry.team || !known.some((each) => each.name === name))
-      throw new UsageError(`${app.name} has no key ${name}. To list the keys, run trivet app list`);
-    await recordAtDesk("app key revoked", { app: app.name, name });
-    await session.publishCatalog({ [app.name]: { ...entry, team: { ...entry.team, keys } } });
-    if (fleet.hasServer) await setTeamLogin(fleet.fleet, app.name, name, null);
-    printResult(args, { app: app.name, name }, [
-      `Revoked the key ${name} of ${app.name}. What it has shipped keeps running, so check trivet app history ${app.name}.`,
-      fleet.hasServer ? COPY_SERVER : "Also remove its logins from your broker and your registry.",
-    ]);
-  };
-  return withSession(args, act, asOperator(fleet, artifactKeyFlag().read(args.text("key"))));
+export interface KeyRequest extends AppRequest {
+  /** Tells the team's keys apart. */
+  readonly name: string;
+  readonly isRevocation: boolean;
+  readonly lifeMs: number;
+  readonly namespace: string | undefined;
+  /** If this or `hosts` is undefined, the team keeps what it has. */
+  readonly role: (typeof APP_ROLES)[number] | "none" | undefined;
+  readonly hosts: readonly string[] | undefined;
 }
 
-function readLimits({ name, entry: { team, tables } }: PublishedApp, args: ParsedArguments) {
+/** Makes or revokes a team's key. Only the operator can, in the fleet's directory. */
+export async function changeKey(request: KeyRequest): Promise<Output> {
+  const { name, isRevocation } = request;
+  const fleet = knownFleet();
+  assertServerPresent(fleet);
+  await using session = await connectAsOperator(request.access);
+  const app = await session.open(
+    request.app,
+    isRevocation ? undefined : findEntry(session, request.app, request.namespace),
+  );
+  const known = app.entry.team?.keys ?? [];
+  const keys = known.filter((each) => each.name !== name && 1_000 * each.expiresS > Date.now());
+  const entry = keys.length < known.length ? app.withdrawn : app.entry;
+  if (!isRevocation)
+    return await createKey(session, app, { ...entry, team: { ...limitsOf(app, request), keys } }, request);
+  if (!entry.team || !known.some((each) => each.name === name))
+    throw new UsageError(`${app.name} has no key ${name}. To list the keys, run trivet app list`);
+  await recordAtDesk("app key revoked", { app: app.name, name });
+  await session.publishCatalog({ [app.name]: { ...entry, team: { ...entry.team, keys } } });
+  if (fleet.hasServer) await setTeamLogin(fleet.fleet, app.name, name, null);
+  const text = [
+    `Revoked the key ${name} of ${app.name}. What it has shipped keeps running, so check trivet app history ${app.name}.`,
+    fleet.hasServer ? COPY_SERVER : "Also remove its logins from your broker and your registry.",
+  ];
+  return { result: { app: app.name, name }, text };
+}
+
+/** Connects with the artifact key, whatever key of a team the environment has. */
+export function connectAsOperator(access: Access): Promise<Session> {
+  return Session.connect(access, asOperator(knownFleet(), artifactKeyFlag().read(access.keyFile)));
+}
+
+function limitsOf({ name, entry: { team, tables } }: PublishedApp, request: KeyRequest) {
   if (tables) return { role: null, hosts: [] };
-  const role = parseChoice(args, "role", ["none", ...APP_ROLES] as const) ?? team?.role ?? null;
+  const role = request.role ?? team?.role ?? null;
   return {
     role: role === "none" ? null : role,
-    hosts: args.has("host") ? args.list("host") : (team?.hosts ?? [`${name}.*`]),
+    hosts: request.hosts ?? team?.hosts ?? [`${name}.*`],
   };
 }
 
 async function createKey(
   session: Session,
   app: PublishedApp,
-  name: string,
   entry: Required<Pick<CatalogEntry, "team">> & CatalogEntry,
-  args: ParsedArguments,
-) {
+  { name, lifeMs }: KeyRequest,
+): Promise<Output> {
   const { document } = app;
   const { fleet, broker, authorities, registry, hasServer } = session.shipper.fleet;
   if (entry.namespace === "default")
@@ -114,7 +86,7 @@ async function createKey(
     : document.all.release && (await app.readRelease(document.all.release));
   if (running) assertAllowed(running.objects, entry);
   const { privateKey } = generateKeyPairSync("ed25519");
-  const expiresS = Math.ceil((Date.now() + DAYS.readMs(args)) / 1_000);
+  const expiresS = Math.ceil((Date.now() + lifeMs) / 1_000);
   const password = hasServer ? newPassword() : null;
   const keys = [...entry.team.keys, { name, key: formatKeyLine(privateKey), expiresS }];
   const content: TeamKey = {
@@ -141,53 +113,59 @@ async function createKey(
         `Wrote ${file}. It can deploy only ${app.name}, into the namespace ${entry.namespace}, until ${until}.`,
         `The app's SQL role is ${entry.team.role ?? "none"}, and its Ingresses may use ${entry.team.hosts.join(", ")}.`,
       ];
-  printResult(args, { app: app.name, name, file, expiresS }, [
-    ...limits,
-    "The file is a secret. The team passes it with --key, or puts its contents into TRIVET_APP_KEY.",
-    hasServer ? COPY_SERVER : "The team also needs logins for your broker and your registry.",
-  ]);
+  return {
+    result: { app: app.name, name, file, expiresS },
+    text: [
+      ...limits,
+      "The file is a secret. The team passes it with --key, or puts its contents into TRIVET_APP_KEY.",
+      hasServer ? COPY_SERVER : "The team also needs logins for your broker and your registry.",
+    ],
+  };
 }
 
-/** Encrypts a secret from stdin for one app, and prints the placeholder that stands for it. */
-export async function sealSecret(args: ParsedArguments): Promise<void> {
-  const plain = await readSecret(`trivet app seal ${args.operand}`);
-  const site = args.text("for-site");
-  const sealed = await withSession(args, async (session) => {
-    const { fleet } = session.shipper;
-    const app = await session.open(args.operand, findEntry(session, args.operand, args));
-    if (site !== undefined && session.shipper.app !== null)
-      throw new UsageError("Only the operator has the keys of single sites");
-    const key =
-      site === undefined
-        ? app.sealingKey
-        : parseTrustedKey(fleet.sites[knownSite(fleet, site)]?.key ?? "", FLEET_FILE);
-    return seal(plain, key, { fleet: fleet.fleet, app: app.name });
-  });
-  const placeholder = `\${sealed:${sealed}}`;
-  printResult(args, { placeholder }, placeholder);
+export interface SealRequest extends AppRequest {
+  /** The only site that may read the secret. */
+  readonly site: string | undefined;
+}
+
+/** Encrypts a secret from stdin for one app. The output is the placeholder that stands for it. */
+export async function sealSecret({ access, app: name, site }: SealRequest): Promise<Output> {
+  const plain = await readSecret(`trivet app seal ${name}`);
+  await using session = await Session.connect(access);
+  const { fleet } = session.shipper;
+  const app = await session.open(name, findEntry(session, name));
+  if (site !== undefined && session.shipper.app !== null)
+    throw new UsageError("Only the operator has the keys of single sites");
+  const key =
+    site === undefined
+      ? app.sealingKey
+      : parseTrustedKey(fleet.sites[knownSite(fleet, site)]?.key ?? "", FLEET_FILE);
+  const placeholder = `\${sealed:${seal(plain, key, { fleet: fleet.fleet, app: app.name })}}`;
+  return { result: { placeholder }, text: placeholder };
 }
 
 /** Replaces the sealing key, and lists the secrets that whoever had the old one can read. An interrupted run can be repeated. */
-export function rekeySealing(args: ParsedArguments): Promise<void> {
-  const fleet = knownFleet();
-  const act = async (session: Session): Promise<void> => {
-    const next = generateKeyPairSync("ed25519").privateKey.export({ type: "pkcs8", format: "pem" });
-    const pems = `${next}${readTextFile(SEALING_KEY)}`;
-    await recordAtDesk("key replaced", { key: "sealing" });
-    await replaceFileAt(SEALING_KEY, pems, SECRET_MODE);
-    await session.sendSealingKeys();
-    await session.publishCatalog({});
-    const secrets = [];
-    for (const name of session.names) secrets.push(...(await listSecrets(await session.open(name))));
-    printResult(args, { secrets }, [
+export async function rekeySealing(connection: Connection): Promise<Output> {
+  const shipper = asOperator(knownFleet(), artifactKeyFlag("artifact-key").read());
+  await using session = await Session.connect({ connection }, shipper);
+  const next = generateKeyPairSync("ed25519").privateKey.export({ type: "pkcs8", format: "pem" });
+  const pems = `${next}${readTextFile(SEALING_KEY)}`;
+  await recordAtDesk("key replaced", { key: "sealing" });
+  await replaceFileAt(SEALING_KEY, pems, SECRET_MODE);
+  await session.sendSealingKeys();
+  await session.publishCatalog({});
+  const secrets = [];
+  for (const name of session.names) secrets.push(...(await listSecrets(await session.open(name))));
+  return {
+    result: { secrets },
+    text: [
       `Replaced ${SEALING_KEY}, and sent it to the sites. Back it up, and pass it on to any other desk.`,
       secrets.length > 0
         ? "Whoever has the old key can read these. Change each secret, encrypt it with trivet app seal, and deploy its app:"
         : "No app has a secret.",
       ...secrets.map((line) => `    ${line}`),
-    ]);
+    ],
   };
-  return withSession(args, act, asOperator(fleet, artifactKeyFlag("artifact-key").read()));
 }
 
 async function listSecrets(app: PublishedApp): Promise<readonly string[]> {
@@ -206,20 +184,18 @@ async function listSecrets(app: PublishedApp): Promise<readonly string[]> {
 }
 
 /** Signs the catalog with the artifact key's successor. `fleet` has the succession. Resolves with a name for each document that stays valid. */
-export function handOverCatalog(
-  args: ParsedArguments,
+export async function handOverCatalog(
+  connection: Connection,
   fleet: Fleet,
   old: KeyObject,
   next: KeyObject,
 ): Promise<readonly string[]> {
-  const act = async (session: Session): Promise<readonly string[]> => {
-    const apps = [];
-    for (const name of session.names) apps.push(await session.open(name));
-    if (apps.length > 0)
-      await session.publishCatalog(Object.fromEntries(apps.map((app) => [app.name, app.withdrawn])), next);
-    return apps.flatMap(({ name, document: { latest } }) =>
-      latest ? `the app ${name} up to release ${latest.number}` : [],
-    );
-  };
-  return withSession(args, act, asOperator(fleet, old));
+  await using session = await Session.connect({ connection }, asOperator(fleet, old));
+  const apps = [];
+  for (const name of session.names) apps.push(await session.open(name));
+  if (apps.length > 0)
+    await session.publishCatalog(Object.fromEntries(apps.map((app) => [app.name, app.withdrawn])), next);
+  return apps.flatMap(({ name, document: { latest } }) =>
+    latest ? `the app ${name} up to release ${latest.number}` : [],
+  );
 }

@@ -1,27 +1,22 @@
-import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import type { Output } from "../../cli/command.ts";
 import { count } from "../../platform/text/count.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { knownFleet } from "../../server/fleet/fleet-file.ts";
-import { findOfficeLogin } from "../../server/fleet/with-broker.ts";
+import { type Connection, findOfficeLogin } from "../../server/fleet/with-broker.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
 import { listSoftware } from "../fleet/install.ts";
 import { ARTIFACTS, Repository } from "../fleet/registry.ts";
-import { withSession } from "./session.ts";
+import { Session } from "./session.ts";
 import { asOperator } from "./shipper.ts";
 
-const KEEP = 10;
-export const KEEP_FLAG: FlagSpec = {
-  name: "keep",
-  placeholder: "N",
-  doc: `how many releases of each app to keep, and how many artifacts, beside those in use (default ${KEEP})`,
-};
+export interface PruneRequest {
+  readonly connection: Connection;
+  /** How many releases of each app stay, and how many artifacts, beside those in use. */
+  readonly keep: number;
+}
 
 /** Deletes old releases and artifacts from the registry. Its garbage collection then frees their blobs. */
-export function prune(args: ParsedArguments): Promise<void> {
+export async function prune({ connection, keep }: PruneRequest): Promise<Output> {
   const fleet = knownFleet();
-  const keep = Number(args.text(KEEP_FLAG.name) ?? KEEP);
-  if (!Number.isInteger(keep) || keep < 1)
-    throw new UsageError("--keep must be a whole number of at least 1");
   /** `used` has the hashes that must stay. A tag is a number, and the start of a hash. */
   const pruneOne = async (repository: Repository, used: readonly string[]): Promise<number> => {
     const tags = (await repository.listTags()).filter((tag) => /^\d+-[0-9a-f]{12}$/.test(tag));
@@ -31,31 +26,29 @@ export function prune(args: ParsedArguments): Promise<void> {
     return unused.length;
   };
   const shipper = asOperator(fleet, artifactKeyFlag("artifact-key").read());
-  return withSession(
-    args,
-    async (session) => {
-      let releases = 0;
-      for (const name of session.names) {
-        const { repository, document } = await session.open(name);
-        const targets = [document.all, ...Object.values(document.sites), document.rollout?.target];
-        const used = [document.latest, ...targets.map((target) => target?.release)].flatMap(
-          (id) => id?.sha256 ?? [],
-        );
-        releases += await pruneOne(repository, used);
-      }
-      const documents = await session.broker.documents(["", ...session.broker.sites]);
-      const used = [...documents.values()].flatMap(listSoftware).map(({ sha256 }) => sha256);
-      const artifacts = await pruneOne(
-        new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), parseConnection(args)),
-        used,
-      );
-      printResult(args, { releases, artifacts }, [
-        `Deleted ${count(releases, "release")} and ${count(artifacts, "artifact")}.`,
-        fleet.hasServer
-          ? "The server frees their space within a day."
-          : "Your registry's garbage collection frees their space.",
-      ]);
-    },
-    shipper,
+  await using session = await Session.connect({ connection }, shipper);
+  let releases = 0;
+  for (const name of session.names) {
+    const { repository, document } = await session.open(name);
+    const targets = [document.all, ...Object.values(document.sites), document.rollout?.target];
+    const used = [document.latest, ...targets.map((target) => target?.release)].flatMap(
+      (id) => id?.sha256 ?? [],
+    );
+    releases += await pruneOne(repository, used);
+  }
+  const documents = await session.broker.documents(["", ...session.broker.sites]);
+  const used = [...documents.values()].flatMap(listSoftware).map(({ sha256 }) => sha256);
+  const artifacts = await pruneOne(
+    new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), connection),
+    used,
   );
+  return {
+    result: { releases, artifacts },
+    text: [
+      `Deleted ${count(releases, "release")} and ${count(artifacts, "artifact")}.`,
+      fleet.hasServer
+        ? "The server frees their space within a day."
+        : "Your registry's garbage collection frees their space.",
+    ],
+  };
 }

@@ -1,8 +1,8 @@
 import type { KeyObject } from "node:crypto";
-import { type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import {
   type Catalog,
   type CatalogEntry,
@@ -16,58 +16,62 @@ import { formatKeyLine, keyOfLine, parseTrustedKey } from "../../protocol/keys/s
 import { followSuccessions } from "../../protocol/keys/succession.ts";
 import type { BrokerUrl } from "../../protocol/link/broker-url.ts";
 import { fleetTopics } from "../../protocol/link/topics.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import { FLEET_FILE } from "../../server/fleet/fleet-file.ts";
 import { Copy } from "../../server/fleet/published.ts";
-import { withBrokerLogin } from "../../server/fleet/with-broker.ts";
+import { type Connection, openBroker } from "../../server/fleet/with-broker.ts";
 import { readSealingKeys, SEALING_KEY } from "../fleet/directory/secrets.ts";
 import { Repository, readSitesLogin } from "../fleet/registry.ts";
 import { nextVersion } from "../fleet/signers.ts";
 import { PublishedApp } from "./published-app.ts";
 import { readShipper, type Shipper } from "./shipper.ts";
 
-/** Connects to the broker as the shipper, reads the catalog, and disconnects when `act` has settled. */
-export function withSession<T>(
-  args: ParsedArguments,
-  act: (session: Session) => Promise<T>,
-  shipper = readShipper(args),
-): Promise<T> {
-  return shipper.withLogin((login) =>
-    withBrokerLogin(
-      () => login,
-      parseConnection(args),
-      async (broker) => act(await new Session({ shipper, broker, login, args }).refresh()),
-      shipper.fleet,
-    ),
-  );
+/** Who runs an `app` command, and how they reach the fleet. */
+export interface Access {
+  readonly connection: Connection;
+  /** A team's key or the artifact key, unless that is the default one. */
+  readonly keyFile?: string | undefined;
 }
 
-/** Like `withSession`, for the app that the first operand names. A team may leave that out. */
-export function withApp<T>(args: ParsedArguments, act: (app: PublishedApp) => Promise<T>): Promise<T> {
-  return withSession(args, async (session) =>
-    act(await session.open(args.operand || session.shipper.app || "")),
-  );
+/** The request of a command about one app. */
+export interface AppRequest {
+  readonly access: Access;
+  readonly app: string;
 }
 
 interface SessionOptions {
   readonly shipper: Shipper;
   readonly broker: FleetBroker;
   readonly login: BrokerUrl["login"];
-  readonly args: ParsedArguments;
+  readonly access: Access;
 }
 
-/** One connection to the fleet's broker, and the catalog of apps that it has. */
+/** One connection to the fleet's broker, and the catalog of apps that it has. Disposing it disconnects. */
 export class Session {
   readonly shipper: Shipper;
   readonly broker: FleetBroker;
-  readonly #options: SessionOptions;
+  readonly access: Access;
+  readonly #login: BrokerUrl["login"];
   readonly #copy: Copy<Catalog>;
+  #held = new AsyncDisposableStack();
 
-  constructor(options: SessionOptions) {
-    const { shipper, broker } = options;
+  /** Connects to the broker as the shipper, and reads the catalog. */
+  static async connect(access: Access, shipper = readShipper(access.keyFile)): Promise<Session> {
+    await using held = new AsyncDisposableStack();
+    const login = await shipper.takeLogin(held);
+    const broker = await openBroker(shipper.fleet, () => login, access.connection).catch((cause: unknown) => {
+      throw shipper.app !== null && login !== null ? explainToTeam(cause) : cause;
+    });
+    held.defer(() => broker.close());
+    const session = await new Session({ shipper, broker, login, access }).refresh();
+    session.#held = held.move();
+    return session;
+  }
+
+  private constructor({ shipper, broker, login, access }: SessionOptions) {
     const { fleet } = shipper.fleet;
-    this.#options = options;
+    this.access = access;
+    this.#login = login;
     this.shipper = shipper;
     this.broker = broker;
     this.#copy = new Copy({
@@ -76,6 +80,15 @@ export class Session {
       open: (bytes) => openCatalog(bytes, fleet, this.#trust(parseCatalog(bytes))),
       versionOf: ({ version }) => version,
     });
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  /** It may be called again. */
+  close(): Promise<void> {
+    return this.#held.disposeAsync();
   }
 
   /** Null until the fleet's first app. */
@@ -155,7 +168,7 @@ export class Session {
 
   /** Reads an app's document. Rejects with a `UsageError` if the shipper has no such app. `entry` stands in for the catalog's. */
   async open(name: string, entry?: CatalogEntry): Promise<PublishedApp> {
-    const { shipper, login, args } = this.#options;
+    const { shipper } = this;
     if ((shipper.app ?? name) !== name) throw new UsageError(`This key is only for the app ${shipper.app}`);
     const known = entry ?? (this.catalog ? entryOf(this.catalog, name) : undefined);
     if (known === undefined)
@@ -172,7 +185,7 @@ export class Session {
       ...shipper.fleet,
       ...(shipper.app !== null && this.catalog && { registry: this.catalog.registry }),
     };
-    const repository = new Repository(fleet, `apps/${name}`, login, parseConnection(args));
+    const repository = new Repository(fleet, `apps/${name}`, this.#login, this.access.connection);
     return new PublishedApp({ session: this, name, entry: known, sealingKey, repository }).refresh();
   }
 
@@ -183,4 +196,12 @@ export class Session {
       ? [artifactKey, ...followSuccessions([artifactKey], fleet.successions?.artifact ?? []).keys]
       : followSuccessions([artifactKey], catalog?.successions ?? []).keys;
   }
+}
+
+function explainToTeam(cause: unknown): unknown {
+  if (!isTrivetError(cause, "broker-unreachable") || !/not authorized/i.test(cause.message)) return cause;
+  return new TrivetError(
+    "refused",
+    `${cause.message}\nThe key has been revoked or replaced, or is not on the server yet.`,
+  );
 }

@@ -1,4 +1,4 @@
-import { EXIT_CODE, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { type Output, UsageError } from "../../cli/command.ts";
 import { ignore } from "../../platform/trivet-error.ts";
 import { type AppDocument, type Target, targetOf } from "../../protocol/apps/app-document.ts";
 import type { CatalogEntry } from "../../protocol/apps/catalog.ts";
@@ -6,21 +6,34 @@ import { describeBlob, packRelease, type Release, type ReleaseId } from "../../p
 import { exclusively } from "../../server/fleet/fleet-file.ts";
 import { tagOf, type Upload } from "../fleet/registry.ts";
 import { EVERYONE, type Group, groupsOf } from "../fleet/rollout/rollout.ts";
-import { log, parseRunFlags } from "../fleet/rollout/rollout-run.ts";
+import { log, NEVER_STOP, type RunLimits } from "../fleet/rollout/rollout-run.ts";
 import { type AppChange, prepareSteps, rollOutApp, withTargets } from "./app-rollout.ts";
 import { type Contents, describeFetched, listBlobs } from "./contents.ts";
 import type { PublishedApp } from "./published-app.ts";
-import { type Session, withSession } from "./session.ts";
+import type { Access, Session } from "./session.ts";
 
-/** Makes releases and rolls them out, whether they have Kubernetes' objects or tables. */
+/**
+ * Makes releases and rolls them out, whether they have Kubernetes' objects or tables. A command calls `readBaseline`, makes its `Proposal`
+ * from that, and calls `planRelease`. Nothing is published until it passes the plan to `ship`.
+ */
 
-/** What a command wants to release. */
-export interface Shipment {
+/** Where and how a release is rolled out. */
+export interface ShipRequest {
+  readonly access: Access;
+  /** Null for all sites. */
+  readonly sites: readonly string[] | null;
+  readonly pilots: readonly string[];
+  /** The percentages of sites that follow the pilots. With null, all sites get the release at once, and it is not undone if some fail. */
+  readonly shares: readonly number[] | null;
+  readonly limits: RunLimits;
+  readonly isDryRun: boolean;
+}
+
+/** The app that gets a release. */
+export interface Claim {
   readonly app: PublishedApp;
   /** The entries that the catalog must get first. */
   readonly entries: Readonly<Record<string, CatalogEntry>>;
-  /** `current` is the release that the sites have, or null if there is none or it cannot be read. */
-  propose(current: Release | null): Promise<Proposal>;
 }
 
 export interface Proposal {
@@ -35,71 +48,89 @@ export interface Proposal {
   countFetched(ownBytes: number): Readonly<Record<string, number>>;
 }
 
-/**
- * Rolls a release out to the pilots, and then to each of the `shares`. With null for `shares`, all sites get it at once, and it is not undone
- * if some fail. Resolves with the exit code.
- */
-export async function ship(
-  args: ParsedArguments,
-  shares: readonly number[] | null,
-  open: (session: Session) => Promise<Shipment>,
-): Promise<number> {
-  const change = await withSession(args, async (session): Promise<AppChange | null> => {
-    const { app, entries, propose } = await open(session);
-    const { name, document } = app;
-    const isKnown = await checkerOf(app);
-    const sites = readSites(args, "sites", isKnown);
-    const pilots = readSites(args, "pilots", isKnown);
-    const flags = parseRunFlags(args, readSites(args, "skip", isKnown) ?? []);
-    if (sites !== null && pilots !== null) throw new UsageError("Pass either --sites or --pilots");
+/** A release that has not been published. */
+export interface ReleasePlan extends Claim {
+  readonly request: ShipRequest;
+  readonly proposal: Proposal;
+  readonly draft: Draft;
+  /** How many bytes a site fetches, by the kind of site. */
+  readonly bytes: Readonly<Record<string, number>>;
+  /** False if the sites already have all that the release would bring. */
+  readonly isNeeded: boolean;
+}
 
-    const proposal = await propose(await readIfIntact(app, targetFor(document, sites).release));
-    const { contents, description, changes } = proposal;
-    const draft = draftRelease(app, contents, description);
-    const bytes = proposal.countFetched(draft.id.bytes);
-    const lines = [...changes.map((line) => `  ${line}`), `A site fetches ${describeFetched(bytes)}.`];
-    const isEverywhere =
-      document.rollout === undefined && (sites !== null || Object.keys(document.sites).length === 0);
-    const isRefused = [...(await app.sites()).values()].some(({ report }) => app.isRefusedBy(report));
-    // Deploying an app's release again brings all sites back to it. Tables are published by timers, which must not undo a pilot.
-    const isSettled = isEverywhere ? !isRefused : app.entry.tables !== undefined;
-    const isInPlace = isSettled && Object.keys(entries).length === 0;
-    if (args.has("dry-run") || (changes.length === 0 && isInPlace)) {
-      const text =
-        changes.length === 0
-          ? ["Nothing has changed."]
-          : [`Release ${draft.id.number} of ${name} would be:`, ...lines];
-      printResult(args, { app: name, changes, bytes }, text);
-      return null;
-    }
+/** Resolves with the release that the request's sites have, or null if there is none or it cannot be read. Checks that the sites exist. */
+export async function readBaseline(
+  app: PublishedApp,
+  { sites, pilots, limits }: ShipRequest,
+): Promise<Release | null> {
+  await assertKnownSites(app, { sites, pilots, skip: limits.skipped });
+  return readIfIntact(app, targetFor(app.document, sites).release);
+}
 
-    if (Object.keys(entries).length > 0 || session.hasNewRegistry)
-      await exclusively(() => session.publishCatalog(entries));
-    const unfinishedId = document.rollout?.target.release;
-    const unfinished = await readIfIntact(app, unfinishedId);
-    const resumed = unfinished && proposal.isSameAs(unfinished) ? unfinishedId : null;
-    const id = resumed ?? draft.id;
-    // The registry may have lost a blob of the release that is resumed.
-    await pushRelease(app, { ...draft, id }, proposal.uploads);
-    log(
-      resumed
-        ? `Continuing the rollout of release ${id.number} of ${name}.`
-        : [`Release ${id.number} of ${name}:`, ...lines].join("\n"),
-    );
-    if (unfinishedId && !resumed) log(`This ends the unfinished rollout of release ${unfinishedId.number}.`);
-    const after = withRelease(document, sites, id, resumed ? document.latest : id);
-    const trials = shares === null ? [] : sites === null ? groupsOf(pilots ?? [], shares) : [groupFor(sites)];
-    const everyone = { ...groupFor(sites), ...(shares !== null && { label: "confirmation" }) };
-    return {
-      ...flags,
-      ...(shares === null && { stopAt: 100 }),
-      app: name,
-      sites,
-      release: id.number,
-      rollout: await prepareSteps(app, after, targetFor(after, sites), trials, everyone),
-    };
-  });
-  return change === null ? EXIT_CODE.done : rollOutApp(args, change);
+export async function planRelease(
+  { app, entries }: Claim,
+  proposal: Proposal,
+  request: ShipRequest,
+): Promise<ReleasePlan> {
+  const { document } = app;
+  const draft = draftRelease(app, proposal.contents, proposal.description);
+  const bytes = proposal.countFetched(draft.id.bytes);
+  const isEverywhere =
+    document.rollout === undefined && (request.sites !== null || Object.keys(document.sites).length === 0);
+  const isRefused = [...(await app.sites()).values()].some(({ report }) => app.isRefusedBy(report));
+  // Deploying an app's release again brings all sites back to it. Tables are published by timers, which must not undo a pilot.
+  const isSettled = isEverywhere ? !isRefused : app.entry.tables !== undefined;
+  const isNeeded = proposal.changes.length > 0 || !isSettled || Object.keys(entries).length > 0;
+  return { app, entries, request, proposal, draft, bytes, isNeeded };
+}
+
+/** Publishes the release and rolls it out. It only describes one that is not needed, or that a dry run has planned. */
+export async function ship(session: Session, plan: ReleasePlan): Promise<Output> {
+  if (plan.request.isDryRun || !plan.isNeeded) return describePlan(plan);
+  const change = await publishRelease(session, plan);
+  return rollOutApp(session, change);
+}
+
+function describePlan(plan: ReleasePlan): Output {
+  const { app, draft, bytes } = plan;
+  const { changes } = plan.proposal;
+  const text =
+    changes.length === 0
+      ? ["Nothing has changed."]
+      : [`Release ${draft.id.number} of ${app.name} would be:`, ...listEffects(plan)];
+  return { result: { app: app.name, changes, bytes }, text };
+}
+
+function listEffects({ proposal, bytes }: ReleasePlan): readonly string[] {
+  return [...proposal.changes.map((line) => `  ${line}`), `A site fetches ${describeFetched(bytes)}.`];
+}
+
+/** Puts the release into the registry, and signs the steps of its rollout. */
+async function publishRelease(session: Session, plan: ReleasePlan): Promise<AppChange> {
+  const { app, entries, proposal, draft } = plan;
+  const { sites, pilots, shares, limits } = plan.request;
+  const { name, document } = app;
+  if (Object.keys(entries).length > 0 || session.hasNewRegistry)
+    await exclusively(() => session.publishCatalog(entries));
+  const unfinishedId = document.rollout?.target.release;
+  const unfinished = await readIfIntact(app, unfinishedId);
+  const resumed = unfinished && proposal.isSameAs(unfinished) ? unfinishedId : null;
+  const id = resumed ?? draft.id;
+  // The registry may have lost a blob of the release that is resumed.
+  await pushRelease(app, { ...draft, id }, proposal.uploads);
+  log(
+    resumed
+      ? `Continuing the rollout of release ${id.number} of ${name}.`
+      : [`Release ${id.number} of ${name}:`, ...listEffects(plan)].join("\n"),
+  );
+  if (unfinishedId && !resumed) log(`This ends the unfinished rollout of release ${unfinishedId.number}.`);
+  const after = withRelease(document, sites, id, resumed ? document.latest : id);
+  const trials = shares === null ? [] : sites === null ? groupsOf(pilots, shares) : [groupFor(sites)];
+  const everyone = { ...groupFor(sites), ...(shares !== null && { label: "confirmation" }) };
+  const rollout = await prepareSteps(app, after, targetFor(after, sites), trials, everyone);
+  const stopAt = shares === null ? NEVER_STOP : limits.stopAt;
+  return { ...limits, stopAt, app: name, sites, release: id.number, rollout };
 }
 
 interface Draft {
@@ -168,23 +199,17 @@ export function groupFor(sites: readonly string[] | null): Group {
   return sites === null ? EVERYONE : { label: sites.join(", "), for: [{ site: sites }] };
 }
 
-/** A team knows only the sites that have connected to the broker. */
-export async function checkerOf(app: PublishedApp): Promise<(site: string) => boolean> {
-  const sites = await app.sites();
-  return (site) => sites.has(site);
-}
-
-/** Returns null without the flag. Throws a `UsageError` for an unknown site. */
-export function readSites(
-  args: ParsedArguments,
-  flag: string,
-  isKnown: (site: string) => boolean,
-): readonly string[] | null {
-  const sites = args.list(flag).flatMap((list) => list.split(","));
-  const unknown = sites.find((site) => !isKnown(site));
-  if (unknown !== undefined)
-    throw new UsageError(
-      `--${flag}: the fleet has no site ${JSON.stringify(unknown)}. With a team's key, a site counts only once it has connected`,
-    );
-  return sites.length > 0 ? sites : null;
+/** Rejects with a `UsageError` for an unknown site. `lists` is keyed by flag. A team knows only the sites that have connected to the broker. */
+export async function assertKnownSites(
+  app: PublishedApp,
+  lists: Readonly<Record<string, readonly string[] | null>>,
+): Promise<void> {
+  const known = await app.sites();
+  for (const [flag, sites] of Object.entries(lists)) {
+    const unknown = sites?.find((site) => !known.has(site));
+    if (unknown !== undefined)
+      throw new UsageError(
+        `--${flag}: the fleet has no site ${JSON.stringify(unknown)}. With a team's key, a site counts only once it has connected`,
+      );
+  }
 }

@@ -3,12 +3,11 @@ import { mkdir } from "node:fs/promises";
 import { homedir } from "node:os";
 import { join } from "node:path";
 import * as v from "valibot";
-import { type FlagSpec, type ParsedArguments, printNote, UsageError } from "../../cli/command.ts";
+import { printNote, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { integer, NAME, object, type Parsed, parse } from "../../core/config/schema.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { APP_NAME } from "../../protocol/apps/catalog.ts";
 import { parseSigningKey, parseTrustedKey } from "../../protocol/keys/signature.ts";
 import type { BrokerUrl } from "../../protocol/link/broker-url.ts";
@@ -16,7 +15,7 @@ import { type Fleet, knownFleet } from "../../server/fleet/fleet-file.ts";
 import { SECRETS } from "../../server/fleet/secret-files.ts";
 import { findOfficeLogin } from "../../server/fleet/with-broker.ts";
 import { teamAccount, usersOf } from "../../server/gate/user-name.ts";
-import { withFreeUser } from "../fleet/broker/take-user.ts";
+import { takeFreeUser } from "../fleet/broker/take-user.ts";
 import { APP_USERS, artifactKeyFlag } from "../fleet/directory/secrets.ts";
 
 const WARNING_MS = 30 * UNIT_MS.d;
@@ -25,12 +24,6 @@ const WARNING_MS = 30 * UNIT_MS.d;
 export function cacheDirectory(): string {
   return join(process.env["XDG_CACHE_HOME"] || join(homedir(), ".cache"), "trivet");
 }
-
-export const KEY_FLAG: FlagSpec = {
-  name: "key",
-  placeholder: "FILE",
-  doc: `a team's key from trivet app key, or the artifact key (default: the value of TRIVET_APP_KEY, or ${artifactKeyFlag().defaultPath})`,
-};
 
 /** The file that `trivet app key` writes. It is all that a team needs. */
 const TEAM_KEY = object({
@@ -60,19 +53,18 @@ export interface Shipper {
   readonly key: KeyObject;
   /** The artifact key may have been replaced since a team got this. */
   readonly artifactKey: KeyObject;
-  /** Runs `act` with a login for the broker that no other command on this machine is using. */
-  withLogin<T>(act: (login: BrokerUrl["login"]) => Promise<T>): Promise<T>;
+  /** Resolves with a login for the broker that no other command on this machine uses until `held` is disposed. */
+  takeLogin(held: AsyncDisposableStack): Promise<BrokerUrl["login"]>;
 }
 
-/** Throws a `UsageError`, or `refused` for a malformed key. */
-export function readShipper(args: ParsedArguments): Shipper {
-  const path = args.text(KEY_FLAG.name);
+/** Reads the key in `path`, or else the default one. Throws a `UsageError`, or `refused` for a malformed key. */
+export function readShipper(path: string | undefined): Shipper {
   const found = parseJsonObject(
     path === undefined ? (process.env["TRIVET_APP_KEY"] ?? "") : readTextFile(path),
   );
   if (found === null && path === undefined && process.env["TRIVET_APP_KEY"])
     throw new UsageError("TRIVET_APP_KEY must hold the contents of a file from trivet app key");
-  if (found === null) return asOperator(knownFleet(), artifactKeyFlag().read(args.text("key")));
+  if (found === null) return asOperator(knownFleet(), artifactKeyFlag().read(path));
   return asTeam(
     parse(TEAM_KEY, found, (faults) => new UsageError(`This is no key from trivet app key: ${faults}`)),
   );
@@ -86,10 +78,8 @@ export function asOperator(fleet: Fleet, key: KeyObject): Shipper {
     name: "operator",
     key,
     artifactKey: key,
-    withLogin: (act) =>
-      fleet.hasServer && login
-        ? withFreeUser(APP_USERS, SECRETS, (user) => act({ ...login, user }))
-        : act(login),
+    takeLogin: async (held) =>
+      fleet.hasServer && login ? { ...login, user: await takeFreeUser(APP_USERS, SECRETS, held) } : login,
   };
 }
 
@@ -119,20 +109,11 @@ function asTeam({
     name,
     key: parseSigningKey(keys.key, "The team's key"),
     artifactKey: parseTrustedKey(keys.artifactKey, "The team's key"),
-    async withLogin(act) {
-      if (password === null) return act(null);
+    async takeLogin(held) {
+      if (password === null) return null;
       await mkdir(cacheDirectory(), { recursive: true });
       const shuffled = [...users.slice(first), ...users.slice(0, first)];
-      return withFreeUser(shuffled, cacheDirectory(), (user) => act({ user, password })).catch(
-        (cause: unknown) => {
-          if (!isTrivetError(cause, "broker-unreachable") || !/not authorized/i.test(cause.message))
-            throw cause;
-          throw new TrivetError(
-            "refused",
-            `${cause.message}\nThe key has been revoked or replaced, or is not on the server yet.`,
-          );
-        },
-      );
+      return { user: await takeFreeUser(shuffled, cacheDirectory(), held), password };
     },
   };
 }

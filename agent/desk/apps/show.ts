@@ -1,12 +1,5 @@
 import { setTimeout as delay } from "node:timers/promises";
-import {
-  EXIT_CODE,
-  type FlagSpec,
-  type ParsedArguments,
-  printLines,
-  printResult,
-  UsageError,
-} from "../../cli/command.ts";
+import { EXIT_CODE, type Output, printLines, UsageError } from "../../cli/command.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { count } from "../../platform/text/count.ts";
 import { drawTable, LiveScreen } from "../../platform/text/text-table.ts";
@@ -16,7 +9,7 @@ import { viewApp } from "../../server/fleet/app-view.ts";
 import type { RolloutView } from "../../server/fleet/rollout-view.ts";
 import { reconnecting } from "../fleet/rollout/rollout-run.ts";
 import type { PublishedApp } from "./published-app.ts";
-import { withApp, withSession } from "./session.ts";
+import { type Access, type AppRequest, Session } from "./session.ts";
 
 /** A site's state, worst first. A site is `behind` until it has the published document. */
 const STATES = [...APP_STATES.slice(0, 2), "behind", "unknown", ...APP_STATES.slice(2)] as const;
@@ -28,31 +21,11 @@ const PAST_MS = 7 * UNIT_MS.d;
 const BAR_WIDTH = 30;
 const WATCH_MS = 2_000;
 
-export const WATCH_FLAG: FlagSpec = { name: "watch", doc: "keep the output up to date, until Ctrl-C" };
-
-/** Lists the apps that have Kubernetes' objects, or those that have tables. Resolves with exit code 3 if one is in trouble anywhere. */
-export async function list(args: ParsedArguments, kind: "apps" | "tables"): Promise<number> {
-  const names = await withSession(args, async ({ names, catalog }) =>
-    names.filter((name) => (catalog?.apps[name]?.tables ? "tables" : "apps") === kind),
-  );
+/** Lists the apps that have Kubernetes' objects, or those that have tables. The exit code is 3 if one is in trouble anywhere. */
+export async function list(access: Access, kind: "apps" | "tables"): Promise<Output> {
   const apps = [];
   // The broker limits the wildcards of one connection.
-  for (const name of names)
-    apps.push(
-      await withSession(args, async (session) => {
-        const app = await session.open(name);
-        const { namespace, tables, team } = app.entry;
-        const keys =
-          team?.keys.map(({ name, expiresS }) => `${name} until ${formatTime(expiresS).slice(0, 10)}`) ?? [];
-        return {
-          name,
-          ...(tables ? { tables } : { namespace }),
-          release: describeRelease(app),
-          keys,
-          sites: await rateSites(app),
-        };
-      }),
-    );
+  for (const name of await listNames(access, kind)) apps.push(await readSummary(access, name));
   const rows = apps.map(({ name, release, keys, sites, ...app }) => [
     name,
     "tables" in app ? app.tables.join(", ") : app.namespace,
@@ -65,49 +38,70 @@ export async function list(args: ParsedArguments, kind: "apps" | "tables"): Prom
     rows,
   );
   const result = apps.map(({ sites, ...app }) => ({ ...app, sites: tally(sites) }));
-  printResult(
-    args,
+  return {
     result,
-    rows.length > 0
-      ? table
-      : `The fleet has no ${kind}. To add one, run trivet ${kind === "apps" ? "app deploy" : "table publish"}.`,
-  );
-  return exitCodeOf(apps.flatMap(({ sites }) => sites));
+    text:
+      rows.length > 0
+        ? table
+        : `The fleet has no ${kind}. To add one, run trivet ${kind === "apps" ? "app deploy" : "table publish"}.`,
+    exitCode: exitCodeOf(apps.flatMap(({ sites }) => sites)),
+  };
 }
 
-/** Shows an app across the fleet, or at one site. Resolves with exit code 3 if it is in trouble anywhere. */
-export function status(args: ParsedArguments): Promise<number> {
-  if (args.has(WATCH_FLAG.name)) return watch(args);
-  return withApp(args, async (app) => {
-    const result = await readStatus(app, args.operands[1]);
-    printResult(args, result, formatStatus(result));
-    return exitCodeOf(result.sites);
-  });
+async function listNames(access: Access, kind: "apps" | "tables"): Promise<readonly string[]> {
+  await using session = await Session.connect(access);
+  return session.names.filter((name) => (session.catalog?.apps[name]?.tables ? "tables" : "apps") === kind);
+}
+
+async function readSummary(access: Access, name: string) {
+  await using session = await Session.connect(access);
+  const app = await session.open(name);
+  const { namespace, tables, team } = app.entry;
+  const keys =
+    team?.keys.map(({ name, expiresS }) => `${name} until ${formatTime(expiresS).slice(0, 10)}`) ?? [];
+  return {
+    name,
+    ...(tables ? { tables } : { namespace }),
+    release: describeRelease(app),
+    keys,
+    sites: await rateSites(app),
+  };
+}
+
+export interface StatusRequest extends AppRequest {
+  /** Undefined for all sites. */
+  readonly site: string | undefined;
+}
+
+/** Shows an app across the fleet, or at one site. The exit code is 3 if it is in trouble anywhere. */
+export async function status(request: StatusRequest): Promise<Output> {
+  await using session = await Session.connect(request.access);
+  const result = await readStatus(await session.open(request.app), request.site);
+  return { result, text: formatStatus(result), exitCode: exitCodeOf(result.sites) };
 }
 
 /** The sites report by themselves, so watching costs them nothing. */
-function watch(args: ParsedArguments): Promise<never> {
-  const [, only] = args.operands;
-  const screen = process.stdout.isTTY && !args.has("json") ? new LiveScreen() : { show: printLines };
+export function watch(request: StatusRequest, isJson: boolean): Promise<never> {
+  const screen = process.stdout.isTTY && !isJson ? new LiveScreen() : { show: printLines };
   let shown = "";
   process.once("SIGINT", () => process.exit(EXIT_CODE.done));
-  return reconnecting((onConnected) =>
-    withApp(args, async (app) => {
-      onConnected();
-      await app.followDocument();
-      let isConnected = true;
-      void app.session.broker.closed.then(() => {
-        isConnected = false;
-      });
-      for (; isConnected; await delay(WATCH_MS)) {
-        const result = await readStatus(app, only);
-        const lines = args.has("json") ? [JSON.stringify(result)] : formatStatus(result);
-        if (lines.join("\n") !== shown) screen.show(lines);
-        shown = lines.join("\n");
-      }
-      throw new TrivetError("broker-unreachable", "The broker has closed the connection.");
-    }),
-  );
+  return reconnecting(async (onConnected) => {
+    await using session = await Session.connect(request.access);
+    const app = await session.open(request.app);
+    onConnected();
+    await app.followDocument();
+    let isConnected = true;
+    void app.session.broker.closed.then(() => {
+      isConnected = false;
+    });
+    for (; isConnected; await delay(WATCH_MS)) {
+      const result = await readStatus(app, request.site);
+      const lines = isJson ? [JSON.stringify(result)] : formatStatus(result);
+      if (lines.join("\n") !== shown) screen.show(lines);
+      shown = lines.join("\n");
+    }
+    throw new TrivetError("broker-unreachable", "The broker has closed the connection.");
+  });
 }
 
 async function readStatus(app: PublishedApp, only: string | undefined) {
@@ -187,35 +181,35 @@ function formatRollout({ title, isUndone, steps }: RolloutView): readonly string
   ];
 }
 
-export function history(args: ParsedArguments): Promise<void> {
-  return withApp(args, async (app) => {
-    const { all, sites, rollout } = app.document;
-    const replaced = new Set<number | null>();
-    const stateOf = (number: number): string => {
-      const pinned = Object.values(sites).filter(({ release }) => release?.number === number).length;
-      if (rollout?.target.release?.number === number) return "rolling out";
-      if (all.release?.number === number) return "deployed";
-      if (pinned > 0) return `deployed at ${count(pinned, "site")}`;
-      return replaced.has(number) ? "superseded" : "withdrawn";
-    };
-    const releases = [];
-    for await (const { id, release } of app.history()) {
-      const { at, by, description, replaces } = release;
-      replaced.add(replaces);
-      if (
-        releases.unshift({
-          release: id.number,
-          at: formatTime(at),
-          by,
-          state: stateOf(id.number),
-          description,
-        }) === HISTORY_MAX
-      )
-        break;
-    }
-    const rows = releases.map((release) => Object.values(release).map(String));
-    printResult(args, releases, drawTable(["RELEASE", "MADE", "BY", "STATE", "DESCRIPTION"], rows));
-  });
+export async function history(request: AppRequest): Promise<Output> {
+  await using session = await Session.connect(request.access);
+  const app = await session.open(request.app);
+  const { all, sites, rollout } = app.document;
+  const replaced = new Set<number | null>();
+  const stateOf = (number: number): string => {
+    const pinned = Object.values(sites).filter(({ release }) => release?.number === number).length;
+    if (rollout?.target.release?.number === number) return "rolling out";
+    if (all.release?.number === number) return "deployed";
+    if (pinned > 0) return `deployed at ${count(pinned, "site")}`;
+    return replaced.has(number) ? "superseded" : "withdrawn";
+  };
+  const releases = [];
+  for await (const { id, release } of app.history()) {
+    const { at, by, description, replaces } = release;
+    replaced.add(replaces);
+    if (
+      releases.unshift({
+        release: id.number,
+        at: formatTime(at),
+        by,
+        state: stateOf(id.number),
+        description,
+      }) === HISTORY_MAX
+    )
+      break;
+  }
+  const rows = releases.map((release) => Object.values(release).map(String));
+  return { result: releases, text: drawTable(["RELEASE", "MADE", "BY", "STATE", "DESCRIPTION"], rows) };
 }
 
 async function rateSites(app: PublishedApp) {

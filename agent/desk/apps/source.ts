@@ -2,13 +2,7 @@ import { execFile } from "node:child_process";
 import { existsSync, readdirSync, statSync } from "node:fs";
 import { basename, join, resolve } from "node:path";
 import { isDeepStrictEqual, promisify } from "node:util";
-import {
-  type FlagSpec,
-  type ParsedArguments,
-  printNote,
-  refuseFlags,
-  UsageError,
-} from "../../cli/command.ts";
+import { printNote, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
@@ -22,20 +16,17 @@ import { parseYamlFile } from "./parse-yaml-file.ts";
 import { parseSiteValues } from "./site-values.ts";
 
 const MANIFEST_FILE = /\.(?:ya?ml|json)$/;
-const SITE_VALUES_FILE = "site-values.yaml";
+export const SITE_VALUES_FILE = "site-values.yaml";
 /** A chart cannot be split like a file, so this leaves room for the YAML of the largest release. */
 const OUTPUT_MIB_MAX = 32;
-const HELM_FLAGS = ["values", "set"];
 
-export const SOURCE_FLAGS: readonly FlagSpec[] = [
-  { name: "values", placeholder: "FILE", isList: true, doc: "a values file for Helm; repeatable" },
-  { name: "set", placeholder: "KEY=VALUE", isList: true, doc: "a value for Helm; repeatable" },
-  {
-    name: "site-values",
-    placeholder: "FILE",
-    doc: `the values that differ between sites (default: ${SITE_VALUES_FILE} in the app's directory)`,
-  },
-];
+export interface SourceRequest {
+  /** A Helm chart, a kustomization or YAML files, and any image archives. */
+  readonly paths: readonly string[];
+  readonly siteValuesFile: string | undefined;
+  /** The values of Helm's flags with these names. */
+  readonly helm: Readonly<Record<"values" | "set", readonly string[]>>;
+}
 
 /** What the operands of `trivet app deploy` name. */
 export interface Source {
@@ -50,12 +41,12 @@ export interface Source {
 }
 
 /** Rejects with a `UsageError`. */
-export async function readSource(args: ParsedArguments): Promise<Source> {
-  const absent = args.operands.find((path) => !existsSync(path));
+export async function readSource(request: SourceRequest): Promise<Source> {
+  const absent = request.paths.find((path) => !existsSync(path));
   if (absent !== undefined) throw new UsageError(`${absent} does not exist`);
   const archives: string[] = [];
   const paths: string[] = [];
-  for (const path of args.operands) {
+  for (const path of request.paths) {
     const isPackedChart =
       path.endsWith("gz") && /^[^/]+\/Chart\.yaml$/m.test(await runTool("tar", "-tzf", resolve(path)));
     (isArchiveName(basename(path)) && !isPackedChart ? archives : paths).push(path);
@@ -64,8 +55,7 @@ export async function readSource(args: ParsedArguments): Promise<Source> {
   if (first === undefined)
     throw new UsageError("An image is not enough. Also name a Helm chart, a kustomization or YAML files");
   const has = (name: string): boolean => existsSync(join(first, name));
-  const valuesPath =
-    args.text("site-values") ?? (has(SITE_VALUES_FILE) ? join(first, SITE_VALUES_FILE) : null);
+  const valuesPath = request.siteValuesFile ?? (has(SITE_VALUES_FILE) ? join(first, SITE_VALUES_FILE) : null);
   const name = basename(resolve(first)).replace(MANIFEST_FILE, "");
   const common = {
     name,
@@ -80,10 +70,13 @@ export async function readSource(args: ParsedArguments): Promise<Source> {
   if (isChart) {
     const shown = await runTool("helm", "show", "chart", resolve(first));
     const { name, version } = fieldsOf(parseYamlFile(first, shown, { schema: KUBECTL_SCHEMA })[0]);
-    const render: Source["render"] = (app, namespace) => renderChart(resolve(first), app, namespace, args);
+    const render: Source["render"] = (app, namespace) =>
+      renderChart(resolve(first), app, namespace, request.helm);
     return { ...common, name: `${name}`, description: `${name} ${version}`, render };
   }
-  refuseFlags(args, HELM_FLAGS, "anything but a Helm chart");
+  const [helmFlag] = Object.entries(request.helm).find(([, values]) => values.length > 0) ?? [];
+  if (helmFlag !== undefined)
+    throw new UsageError(`--${helmFlag} does not apply to anything but a Helm chart`);
   if (isKustomization)
     return {
       ...common,
@@ -96,8 +89,8 @@ export async function readSource(args: ParsedArguments): Promise<Source> {
 }
 
 /** Renders the chart twice. If it made up a password each time, every release would change that, and lock the app out of its own data. */
-async function renderChart(path: string, app: string, namespace: string, args: ParsedArguments) {
-  const values = HELM_FLAGS.flatMap((flag) => args.list(flag).map((value) => `--${flag}=${value}`));
+async function renderChart(path: string, app: string, namespace: string, helm: SourceRequest["helm"]) {
+  const values = Object.entries(helm).flatMap(([flag, given]) => given.map((value) => `--${flag}=${value}`));
   const words = [
     "template",
     app,

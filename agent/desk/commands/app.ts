@@ -1,15 +1,108 @@
-import type { CommandGroup } from "../../cli/command.ts";
+import {
+  type CommandGroup,
+  type FlagSpec,
+  type ParsedArguments,
+  parseChoice,
+  parseCommaList,
+  UsageError,
+} from "../../cli/command.ts";
 import { appLogsCommand } from "../../cli/commands/logs.ts";
-import { BROKER_FLAGS, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
-import { exclusively } from "../../server/fleet/fleet-file.ts";
-import { bump, deploy, NAMESPACE_FLAG, remove, rollBack, SITES_FLAG, TIMEOUT } from "../apps/deploy.ts";
-import { KEY_FLAGS, key, LIMIT_FLAGS, sealSecret } from "../apps/keys.ts";
-import { KEY_FLAG } from "../apps/shipper.ts";
-import { history, list, status, WATCH_FLAG } from "../apps/show.ts";
-import { SOURCE_FLAGS } from "../apps/source.ts";
+import { durationFlag } from "../../cli/duration-flag.ts";
+import { plainName } from "../../core/config/setting-kind.ts";
+import { APP_ROLES } from "../../protocol/apps/catalog.ts";
+import { ARCHITECTURES } from "../../protocol/artifacts/artifact-policy.ts";
+import { BROKER_FLAGS, parseConnection, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
+import {
+  bump,
+  type ChangeRequest,
+  type DeployRequest,
+  deploy,
+  type RollBackRequest,
+  remove,
+  rollBack,
+} from "../apps/deploy.ts";
+import { changeKey, type KeyRequest, type SealRequest, sealSecret } from "../apps/keys.ts";
+import type { Access, AppRequest } from "../apps/session.ts";
+import type { ShipRequest } from "../apps/ship.ts";
+import { history, list, type StatusRequest, status, watch } from "../apps/show.ts";
+import { SITE_VALUES_FILE } from "../apps/source.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
-import { DEADLINE } from "../fleet/rollout/rollout-run.ts";
+import { parseShares } from "../fleet/publish.ts";
+import { DEADLINE, parseRunLimits } from "../fleet/rollout/rollout-run.ts";
+import { exclusiveHandler, handler, printOutput } from "./handler.ts";
 import { RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
+
+const KEY_FLAG: FlagSpec = {
+  name: "key",
+  placeholder: "FILE",
+  doc: `a team's key from trivet app key, or the artifact key (default: the value of TRIVET_APP_KEY, or ${artifactKeyFlag().defaultPath})`,
+};
+
+const SITES_FLAG: FlagSpec = {
+  name: "sites",
+  placeholder: "SITES",
+  doc: "change only these sites (comma-separated)",
+};
+
+const NAMESPACE_FLAG: FlagSpec = {
+  name: "namespace",
+  placeholder: "NAME",
+  doc: "the namespace of a new app (default: its name)",
+};
+
+const TIMEOUT = durationFlag({
+  name: "timeout",
+  doc: "how long a site waits for each hook, and then for the pods",
+  default: "5m",
+  minMs: 1_000,
+  maxMs: 86_400_000,
+});
+
+const SOURCE_FLAGS: readonly FlagSpec[] = [
+  { name: "values", placeholder: "FILE", isList: true, doc: "a values file for Helm; repeatable" },
+  { name: "set", placeholder: "KEY=VALUE", isList: true, doc: "a value for Helm; repeatable" },
+  {
+    name: "site-values",
+    placeholder: "FILE",
+    doc: `the values that differ between sites (default: ${SITE_VALUES_FILE} in the app's directory)`,
+  },
+];
+
+export const WATCH_FLAG: FlagSpec = { name: "watch", doc: "keep the output up to date, until Ctrl-C" };
+
+const DEFAULT_NAME = "team";
+
+const DAYS = durationFlag({
+  name: "days",
+  doc: "how long the key is valid",
+  default: "365d",
+  maxMs: 3_650 * 86_400_000,
+  bareUnit: "d",
+});
+
+export const KEY_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "name",
+    placeholder: "NAME",
+    doc: `tells a team's keys apart; a key with the same name is replaced (default ${DEFAULT_NAME})`,
+  },
+  { name: "revoke", doc: "revoke the key with this name. What it has shipped keeps running" },
+  DAYS,
+];
+
+const LIMIT_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "role",
+    placeholder: `none|${APP_ROLES.join("|")}`,
+    doc: "the app's highest role in the site's SQL (default: as before, or none)",
+  },
+  {
+    name: "host",
+    placeholder: "PATTERN",
+    isList: true,
+    doc: "a host name that the app's Ingresses may use, where * stands for any text; repeatable (default: as before, or APP.*)",
+  },
+];
 
 export const COMMON_FLAGS = [KEY_FLAG, REGISTRY_LOGIN_FLAG, ...BROKER_FLAGS];
 export const CHANGE_FLAGS = [SITES_FLAG, DEADLINE, ...COMMON_FLAGS];
@@ -49,7 +142,7 @@ export const appCommand: CommandGroup = {
           "updates site 0007 first, and stops if the till fails there",
         "trivet app deploy till.yaml till.tar": "takes the image from an archive instead of a registry",
       },
-      run: deploy,
+      run: handler(parseDeploy, deploy),
     },
     {
       name: "status",
@@ -59,7 +152,7 @@ export const appCommand: CommandGroup = {
       examples: {
         "trivet app status till 0421": "also shows the events and the last log lines at that site",
       },
-      run: status,
+      run: async (args) => runStatus(args, parseStatus(args)),
     },
     appLogsCommand,
     {
@@ -67,7 +160,7 @@ export const appCommand: CommandGroup = {
       summary: "list the apps and their teams' keys",
       flags: COMMON_FLAGS,
       examples: { "trivet app list": "shows each app's release, and at how many sites it is ready" },
-      run: (args) => list(args, "apps"),
+      run: handler(parseAccess, (access) => list(access, "apps")),
     },
     {
       name: "history",
@@ -75,7 +168,7 @@ export const appCommand: CommandGroup = {
       operands: "APP",
       flags: COMMON_FLAGS,
       examples: { "trivet app history till": "shows the numbers that trivet app rollback takes" },
-      run: history,
+      run: handler(parseApp, history),
     },
     {
       name: "rollback",
@@ -86,7 +179,7 @@ export const appCommand: CommandGroup = {
         "trivet app rollback till": "returns all sites to the release before this one",
         "trivet app rollback till 3 --sites 0421": "returns one site to release 3, until the next deploy",
       },
-      run: rollBack,
+      run: handler(parseRollBack, rollBack),
     },
     {
       name: "restart",
@@ -94,7 +187,7 @@ export const appCommand: CommandGroup = {
       operands: "APP",
       flags: CHANGE_FLAGS,
       examples: { "trivet app restart till --sites 0421": "works like kubectl rollout restart" },
-      run: bump("restart"),
+      run: handler(parseChange, (request) => bump(request, "restart")),
     },
     {
       name: "retry",
@@ -102,7 +195,7 @@ export const appCommand: CommandGroup = {
       operands: "APP",
       flags: CHANGE_FLAGS,
       examples: { "trivet app retry till --sites 0421": "also creates a lost volume again, empty" },
-      run: bump("attempt"),
+      run: handler(parseChange, (request) => bump(request, "attempt")),
     },
     {
       name: "remove",
@@ -112,7 +205,7 @@ export const appCommand: CommandGroup = {
       examples: {
         "trivet app remove till": "keeps its history, so trivet app rollback till 3 brings it back",
       },
-      run: remove,
+      run: handler(parseChange, remove),
     },
     {
       name: "seal",
@@ -122,7 +215,7 @@ export const appCommand: CommandGroup = {
       examples: {
         "trivet app seal till <password.txt": "prints a placeholder to put into a manifest or a values file",
       },
-      run: sealSecret,
+      run: handler(parseSeal, sealSecret),
     },
     {
       name: "key",
@@ -140,7 +233,89 @@ export const appCommand: CommandGroup = {
         "trivet app key till --role writer": "writes till-team.key",
         "trivet app key till --revoke": "the release that is running stays",
       },
-      run: (args) => exclusively(() => key(args)),
+      run: exclusiveHandler(parseKey, changeKey),
     },
   ],
 };
+
+export function parseDeploy(args: ParsedArguments): DeployRequest {
+  const architectures = parseCommaList(args, "arch");
+  if (architectures.some((arch) => !ARCHITECTURES.includes(arch)))
+    throw new UsageError(`--arch must be among ${ARCHITECTURES.join(", ")}`);
+  return {
+    ...parseShip(args, parseShares(args)),
+    source: {
+      paths: args.operands,
+      siteValuesFile: args.text("site-values"),
+      helm: { values: args.list("values"), set: args.list("set") },
+    },
+    name: args.text("name"),
+    namespace: args.text(NAMESPACE_FLAG.name),
+    architectures: [...new Set(architectures)].sort(),
+    timeoutS: Math.ceil(TIMEOUT.readMs(args) / 1_000),
+  };
+}
+
+export function parseShip(args: ParsedArguments, shares: ShipRequest["shares"]): ShipRequest {
+  const sites = parseSites(args);
+  const pilots = parseCommaList(args, "pilots");
+  if (sites !== null && pilots.length > 0) throw new UsageError("Pass either --sites or --pilots");
+  return {
+    access: parseAccess(args),
+    sites,
+    pilots,
+    shares,
+    limits: parseRunLimits(args),
+    isDryRun: args.has("dry-run"),
+  };
+}
+
+function parseSites(args: ParsedArguments): readonly string[] | null {
+  return args.has(SITES_FLAG.name) ? parseCommaList(args, SITES_FLAG.name) : null;
+}
+
+export function parseAccess(args: ParsedArguments): Access {
+  return { connection: parseConnection(args), keyFile: args.text(KEY_FLAG.name) };
+}
+
+export function parseApp(args: ParsedArguments): AppRequest {
+  return { access: parseAccess(args), app: args.operand };
+}
+
+export function parseStatus(args: ParsedArguments): StatusRequest {
+  return { ...parseApp(args), site: args.operands[1] };
+}
+
+export async function runStatus(args: ParsedArguments, request: StatusRequest): Promise<number> {
+  if (args.has(WATCH_FLAG.name)) return watch(request, args.has("json"));
+  return printOutput(args, await status(request));
+}
+
+export function parseChange(args: ParsedArguments): ChangeRequest {
+  return { ...parseApp(args), sites: parseSites(args), deadlineMs: DEADLINE.readMs(args) };
+}
+
+export function parseRollBack(args: ParsedArguments): RollBackRequest {
+  const [, release] = args.operands;
+  if (release !== undefined && !/^[1-9]\d*$/.test(release))
+    throw new UsageError("The release must be a number from trivet app history");
+  return { ...parseChange(args), release: release === undefined ? undefined : Number(release) };
+}
+
+function parseSeal(args: ParsedArguments): SealRequest {
+  return { ...parseApp(args), site: args.text("for-site") };
+}
+
+export function parseKey(args: ParsedArguments): KeyRequest {
+  const name = args.text("name") ?? DEFAULT_NAME;
+  if (plainName.parse(name) === undefined) throw new UsageError(`--name: ${plainName.allowed}`);
+  return {
+    ...parseApp(args),
+    name,
+    isRevocation: args.has("revoke"),
+    lifeMs: DAYS.readMs(args),
+    namespace: args.text(NAMESPACE_FLAG.name),
+    role: parseChoice(args, "role", ["none", ...APP_ROLES] as const),
+    hosts: args.has("host") ? args.list("host") : undefined,
+  };
+}

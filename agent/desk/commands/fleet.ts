@@ -1,13 +1,24 @@
-import { type CommandGroup, JSON_FLAG } from "../../cli/command.ts";
+import {
+  type CommandGroup,
+  type FlagSpec,
+  JSON_FLAG,
+  type ParsedArguments,
+  UsageError,
+} from "../../cli/command.ts";
 import { collect, MESSAGE_DAYS_FLAG, QUOTA_FLAG } from "../../server/collector/collect.ts";
 import { QUERY_FLAGS, query } from "../../server/collector/query.ts";
 import { INSTALL_FLAG, installService } from "../../server/collector/service.ts";
 import { DEFAULT_ADDRESS, TOKEN_FILE } from "../../server/collector/web-server.ts";
 import { DEFAULT_FILE } from "../../server/database/sqlite-file.ts";
-import { BROKER_FLAGS, LOGIN_FLAGS, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
+import {
+  BROKER_FLAGS,
+  LOGIN_FLAGS,
+  parseConnection,
+  REGISTRY_LOGIN_FLAG,
+} from "../../server/fleet/connection-flags.ts";
 import { exclusively } from "../../server/fleet/fleet-file.ts";
 import { COLLECTOR_KEY } from "../../server/fleet/secret-files.ts";
-import { KEEP_FLAG, prune } from "../apps/prune.ts";
+import { type PruneRequest, prune } from "../apps/prune.ts";
 import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
 import { FLEET_KEY, GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
@@ -15,9 +26,18 @@ import { INIT_FLAGS, init } from "../fleet/init.ts";
 import { get, plan, publish, seal } from "../fleet/publish.ts";
 import { showSites } from "../fleet/show-sites.ts";
 import { upgrade } from "../fleet/upgrade/upgrade.ts";
-import { rekeyFleet } from "../rekey.ts";
+import { REPLACEABLE_KEYS, type RekeyRequest, rekeyFleet } from "../rekey.ts";
+import { exclusiveHandler, handler } from "./handler.ts";
 
 import { SKIP } from "./rollout.ts";
+
+const KEEP = 10;
+
+const KEEP_FLAG: FlagSpec = {
+  name: "keep",
+  placeholder: "N",
+  doc: `how many releases of each app to keep, and how many artifacts, beside those in use (default ${KEEP})`,
+};
 
 export const fleetCommand: CommandGroup = {
   name: "fleet",
@@ -124,14 +144,14 @@ export const fleetCommand: CommandGroup = {
         "trivet fleet rekey grant": "the grants in fleet.json stay valid, and any forged ones end",
         "trivet fleet rekey artifact": "the published software stays valid",
       },
-      run: (args) => exclusively(() => rekeyFleet(args)),
+      run: exclusiveHandler(parseRekey, rekeyFleet),
     },
     {
       name: "prune",
       summary: "delete old releases and artifacts from the registry",
       flags: [KEEP_FLAG, REGISTRY_LOGIN_FLAG, ...BROKER_FLAGS],
       examples: { "trivet fleet prune --keep 5": "keeps the newest five, and all that a site should run" },
-      run: prune,
+      run: handler(parsePrune, prune),
     },
     {
       name: "collect",
@@ -187,3 +207,19 @@ export const fleetCommand: CommandGroup = {
     },
   ],
 };
+
+function parseRekey(args: ParsedArguments): RekeyRequest {
+  const which = REPLACEABLE_KEYS.find((each) => each === args.operand);
+  if (which === undefined)
+    throw new UsageError(
+      `Cannot replace ${JSON.stringify(args.operand)}: choose grant, artifact, sealing or ca. For the fleet key, use trivet fleet publish --new-key`,
+    );
+  return { which, connection: parseConnection(args), keyFile: args.text(FLEET_KEY.name) };
+}
+
+function parsePrune(args: ParsedArguments): PruneRequest {
+  const keep = Number(args.text(KEEP_FLAG.name) ?? KEEP);
+  if (!Number.isInteger(keep) || keep < 1)
+    throw new UsageError("--keep must be a whole number of at least 1");
+  return { connection: parseConnection(args), keep };
+}

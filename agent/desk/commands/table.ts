@@ -1,16 +1,55 @@
-import type { CommandGroup } from "../../cli/command.ts";
-import { CSV_FLAGS } from "../../cli/tables/csv-flags.ts";
+import {
+  type CommandGroup,
+  type FlagSpec,
+  type ParsedArguments,
+  refuseFlags,
+  UsageError,
+} from "../../cli/command.ts";
+import { CSV_FLAGS, parseCsvFormat } from "../../cli/tables/csv-flags.ts";
+import { parse } from "../../core/config/schema.ts";
+import type { List } from "../../protocol/apps/release.ts";
+import { CONDITIONS } from "../../protocol/documents/fleet-document.ts";
 import { BROKER_FLAGS, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
-import { exclusively } from "../../server/fleet/fleet-file.ts";
 import { bump, rollBack } from "../apps/deploy.ts";
-import { KEY_FLAGS } from "../apps/keys.ts";
-import { history, list, status, WATCH_FLAG } from "../apps/show.ts";
+import { history, list } from "../apps/show.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
+import { parseShares } from "../fleet/publish.ts";
 import { DEADLINE } from "../fleet/rollout/rollout-run.ts";
-import { byTable, keyForTables, TAKE_OVER_FLAG } from "../tables/owners.ts";
-import { FOR_FLAG, publish, removeTable } from "../tables/publish.ts";
-import { CHANGE_FLAGS, COMMON_FLAGS } from "./app.ts";
+import { changeTableKey, forOwner, type TableKeyRequest } from "../tables/owners.ts";
+import {
+  type PublishTablesRequest,
+  publishTables,
+  type RemoveTableRequest,
+  removeTable,
+} from "../tables/publish.ts";
+import {
+  CHANGE_FLAGS,
+  COMMON_FLAGS,
+  KEY_FLAGS,
+  parseAccess,
+  parseApp,
+  parseChange,
+  parseKey,
+  parseRollBack,
+  parseShip,
+  parseStatus,
+  runStatus,
+  WATCH_FLAG,
+} from "./app.ts";
+import { exclusiveHandler, handler } from "./handler.ts";
 import { RUN_FLAGS, SKIP } from "./rollout.ts";
+
+const TAKE_OVER_FLAG: FlagSpec = {
+  name: "take-over",
+  doc: "replace the sites' own tables with these names; a site keeps its rows in TABLE_before_takeover",
+};
+
+const FOR_FLAG: FlagSpec = {
+  name: "for",
+  placeholder: "LABEL=VALUE",
+  isList: true,
+  doc: "the list is only for the sites with this label, or with site=ID; commas separate alternatives; repeatable",
+};
 
 export const tableCommand: CommandGroup = {
   name: "table",
@@ -59,7 +98,7 @@ export const tableCommand: CommandGroup = {
         "trivet table publish price north.csv --for region=north":
           "gives the sites with this label a list of their own",
       },
-      run: publish,
+      run: handler(parsePublish, publishTables),
     },
     {
       name: "status",
@@ -67,14 +106,14 @@ export const tableCommand: CommandGroup = {
       operands: "TABLE [SITE]",
       flags: [WATCH_FLAG, ...COMMON_FLAGS],
       examples: { "trivet table status product": "also says why a site could not switch" },
-      run: byTable(status),
+      run: async (args) => runStatus(args, await forOwner(parseStatus(args))),
     },
     {
       name: "list",
       summary: "list the published tables and their teams' keys",
       flags: COMMON_FLAGS,
       examples: { "trivet table list": "tables that switch together share a line" },
-      run: (args) => list(args, "tables"),
+      run: handler(parseAccess, (access) => list(access, "tables")),
     },
     {
       name: "history",
@@ -82,7 +121,7 @@ export const tableCommand: CommandGroup = {
       operands: "TABLE",
       flags: COMMON_FLAGS,
       examples: { "trivet table history product": "shows the numbers that trivet table rollback takes" },
-      run: byTable(history),
+      run: handler(parseApp, async (request) => history(await forOwner(request))),
     },
     {
       name: "rollback",
@@ -90,7 +129,7 @@ export const tableCommand: CommandGroup = {
       operands: "TABLE [RELEASE]",
       flags: CHANGE_FLAGS,
       examples: { "trivet table rollback product": "returns all sites to the release before this one" },
-      run: byTable(rollBack),
+      run: handler(parseRollBack, async (request) => rollBack(await forOwner(request))),
     },
     {
       name: "retry",
@@ -98,7 +137,7 @@ export const tableCommand: CommandGroup = {
       operands: "TABLE",
       flags: CHANGE_FLAGS,
       examples: { "trivet table retry product": "run it when you have removed the cause at a site" },
-      run: byTable(bump("attempt")),
+      run: handler(parseChange, async (request) => bump(await forOwner(request), "attempt")),
     },
     {
       name: "remove",
@@ -114,7 +153,7 @@ export const tableCommand: CommandGroup = {
         "trivet table remove product": "where a foreign key refers to it, only marks its rows as removed",
         "trivet table remove price --for region=north": "returns these sites to the default list",
       },
-      run: removeTable,
+      run: handler(parseRemove, removeTable),
     },
     {
       name: "key",
@@ -122,7 +161,63 @@ export const tableCommand: CommandGroup = {
       operands: "TABLE...",
       flags: [...KEY_FLAGS, TAKE_OVER_FLAG, artifactKeyFlag(), REGISTRY_LOGIN_FLAG, ...BROKER_FLAGS],
       examples: { "trivet table key product price": "writes table-product-team.key" },
-      run: (args) => exclusively(() => keyForTables(args)),
+      run: exclusiveHandler(parseTableKey, changeTableKey),
     },
   ],
 };
+
+function parsePublish(args: ParsedArguments): PublishTablesRequest {
+  const conditions = parseConditions(args);
+  const tables = args.operands.filter((_, nth) => nth % 2 === 0);
+  const inputs = args.operands.filter((_, nth) => nth % 2 === 1);
+  if (tables.length > inputs.length)
+    throw new UsageError(
+      `Name a ${args.has("from") ? "query" : "CSV file"} after the table ${tables.at(-1)}`,
+    );
+  return {
+    ...parseShip(args, parseTableShares(args)),
+    conditions,
+    tables,
+    takesOver: args.has(TAKE_OVER_FLAG.name),
+    inputs,
+    origin: parseOrigin(args),
+    schemaFile: args.text("schema"),
+    isForced: args.has("force"),
+  };
+}
+
+function parseOrigin(args: ParsedArguments): PublishTablesRequest["origin"] {
+  const url = args.text("from");
+  if (url === undefined) return { kind: "csv", format: parseCsvFormat(args) };
+  const csvFlags = CSV_FLAGS.map(({ name }) => name);
+  refuseFlags(args, csvFlags, "a query");
+  return { kind: "postgres", url };
+}
+
+function parseRemove(args: ParsedArguments): RemoveTableRequest {
+  return { ...parseShip(args, null), table: args.operand, conditions: parseConditions(args) };
+}
+
+function parseTableKey(args: ParsedArguments): TableKeyRequest {
+  return { ...parseKey(args), tables: args.operands, takesOver: args.has(TAKE_OVER_FLAG.name) };
+}
+
+/** Unlike an app, a table goes to all sites at once by default. A site cannot tell a wrong price, so a soak would show nothing. */
+function parseTableShares(args: ParsedArguments): readonly number[] | null {
+  if (args.has("steps")) return parseShares(args);
+  return args.has("pilots") ? [] : null;
+}
+
+function parseConditions(args: ParsedArguments): List["for"] {
+  const labels = new Map<string, readonly string[]>();
+  for (const text of args.list(FOR_FLAG.name)) {
+    const [, name = "", values = ""] = /^([^=]+)=(.+)$/.exec(text) ?? [];
+    if (["", "node", "arch", "share"].includes(name))
+      throw new UsageError(
+        `--for: found ${JSON.stringify(text)}, but it must be like region=north or site=0421`,
+      );
+    // A site has one value for a label, so a second one can only be an alternative.
+    labels.set(name, [...new Set([...(labels.get(name) ?? []), ...values.split(",")])].sort());
+  }
+  return parse(CONDITIONS, Object.fromEntries(labels), (faults) => new UsageError(`--for: ${faults}`));
+}

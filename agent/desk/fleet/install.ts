@@ -39,7 +39,7 @@ import { artifactKeyFlag } from "./directory/secrets.ts";
 import { assertKnown, parseShares, withSuccessions, writeRollout } from "./publish.ts";
 import { ARTIFACTS, Repository, tagOf } from "./registry.ts";
 import { assertFinished, bytesOf, lastStepOf } from "./rollout/rollout.ts";
-import { log, parseRunFlags, rollOut } from "./rollout/rollout-run.ts";
+import { log, parseRunLimits, rollOut } from "./rollout/rollout-run.ts";
 import { nextVersion, readSigners } from "./signers.ts";
 
 export const ARTIFACT_KEY = artifactKeyFlag("artifact-key");
@@ -134,7 +134,7 @@ export async function rollOutArtifacts(args: ParsedArguments, source: ArtifactSo
     version: 1,
   });
   knownSites(fleet, parseCommaList(args, "pilots"));
-  parseRunFlags(args, knownSites(fleet, parseCommaList(args, "skip")));
+  knownSites(fleet, parseRunLimits(args).skipped);
   const { url, directory } = parseDestination(args, fleet);
 
   const { artifacts, file } = source;

@@ -21,7 +21,7 @@ import { FLEET_FILE, knownFleet } from "../../server/fleet/fleet-file.ts";
 import { SECRETS } from "../../server/fleet/secret-files.ts";
 import { type Connection, withBroker, withBrokerLogin } from "../../server/fleet/with-broker.ts";
 import { usersOf } from "../../server/gate/user-name.ts";
-import { withFreeUser } from "../fleet/broker/take-user.ts";
+import { takeFreeUser } from "../fleet/broker/take-user.ts";
 import { type Person, readPerson, warnOfExpiry } from "../fleet/grants.ts";
 
 const TUNNEL_ID_BYTES = 8;
@@ -39,9 +39,9 @@ export async function withTunnels<T>(
   };
   const { password, grant } = person;
   if (password === null) return withBroker(connection, run);
-  return withFreeUser(usersOf(grant), SECRETS, (user) =>
-    withBrokerLogin(() => ({ user, password }), connection, run),
-  ).catch((cause: unknown) => {
+  await using held = new AsyncDisposableStack();
+  const user = await takeFreeUser(usersOf(grant), SECRETS, held);
+  return await withBrokerLogin(() => ({ user, password }), connection, run).catch((cause: unknown) => {
     if (!isTrivetError(cause, "broker-unreachable") || !/not authorized/i.test(cause.message)) throw cause;
     const advice = `The grant of ${grant.name} has expired, has been revoked or replaced, or is not on the server yet.`;
     throw new TrivetError("grant-refused", `${cause.message}\n${advice}`, { cause });

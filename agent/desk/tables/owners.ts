@@ -1,27 +1,19 @@
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { type Output, UsageError } from "../../cli/command.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { parse } from "../../core/config/schema.ts";
 import { count } from "../../platform/text/count.ts";
 import { type CatalogEntry, TABLE_NAME } from "../../protocol/apps/catalog.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
-import { knownFleet } from "../../server/fleet/fleet-file.ts";
 import { findEntry } from "../apps/deploy.ts";
-import { key } from "../apps/keys.ts";
-import { type Session, withSession } from "../apps/session.ts";
-import type { Shipment } from "../apps/ship.ts";
-import { asOperator } from "../apps/shipper.ts";
+import { changeKey, connectAsOperator, type KeyRequest } from "../apps/keys.ts";
+import { type AppRequest, Session } from "../apps/session.ts";
+import type { Claim } from "../apps/ship.ts";
 import { findTable } from "../apps/table-lists.ts";
-import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
 
 /**
  * Tables are published by an app whose releases hold nothing else. Tables that are published together share that app, and so switch together.
  * It is named after the first of them, as in `table-product`.
  */
-
-export const TAKE_OVER_FLAG: FlagSpec = {
-  name: "take-over",
-  doc: "replace the sites' own tables with these names; a site keeps its rows in TABLE_before_takeover",
-};
 
 function findOwner({ catalog }: Session, table: string): string | undefined {
   return Object.entries(catalog?.apps ?? {}).find(([, { tables }]) =>
@@ -37,14 +29,16 @@ export function ownerOf(session: Session, table: string): string {
   throw new UsageError(`Head office publishes no table ${table}${didYouMean(table, known)}`);
 }
 
-/** Turns a command whose first operand is an app into one whose first operand is a table. */
-export function byTable<T>(run: (args: ParsedArguments) => Promise<T>): typeof run {
-  return async (args) =>
-    run(forApp(args, await withSession(args, async (session) => ownerOf(session, args.operand))));
+/** Takes a request that names a table in place of an app, and resolves with the same request for the app that publishes it. */
+export async function forOwner<Request extends AppRequest>(request: Request): Promise<Request> {
+  await using session = await Session.connect(request.access);
+  return { ...request, app: ownerOf(session, request.app) };
 }
 
-function forApp(args: ParsedArguments, app: string): ParsedArguments {
-  return { ...args, operand: app, operands: args.operands.with(0, app) };
+export interface TableClaim {
+  readonly tables: readonly string[];
+  /** True to replace the sites' own tables with these names. */
+  readonly takesOver: boolean;
 }
 
 /**
@@ -53,9 +47,8 @@ function forApp(args: ParsedArguments, app: string): ParsedArguments {
  */
 export async function claimTables(
   session: Session,
-  given: readonly string[],
-  args: ParsedArguments,
-): Promise<Omit<Shipment, "propose">> {
+  { tables: given, takesOver }: TableClaim,
+): Promise<Claim> {
   const tables = given.map((table) => table.toLowerCase());
   for (const [nth, table] of tables.entries()) {
     parse(
@@ -72,14 +65,14 @@ export async function claimTables(
   const name = session.shipper.app ?? owners.find(Boolean) ?? `table-${tables[0]?.replaceAll("_", "-")}`;
   const added = tables.filter((_, nth) => owners[nth] !== name);
   const before = session.catalog?.apps[name]?.takesOver ?? [];
-  const taken = args.has(TAKE_OVER_FLAG.name) ? tables.filter((table) => !before.includes(table)) : [];
+  const taken = takesOver ? tables.filter((table) => !before.includes(table)) : [];
   if (added.length + taken.length === 0) return { app: await session.open(name), entries: {} };
   if (session.shipper.app !== null)
     throw new UsageError(
       `This key may not ${added[0] ? `publish ${added[0]}` : "take over a table"}. The operator allows that with trivet table key`,
     );
 
-  const known = findEntry(session, name, args);
+  const known = findEntry(session, name);
   if (session.names.includes(name) && !known.tables)
     throw new UsageError(
       `The table ${tables[0]} needs the name ${name}, which an app has. Name the table differently`,
@@ -120,18 +113,18 @@ async function refuseSitesTables({ broker }: Session, tables: readonly string[])
   }
 }
 
-/** Makes or revokes the key of a team that publishes the tables that the operands name. They need not exist yet. */
-export async function keyForTables(args: ParsedArguments): Promise<void> {
-  const claim = async (session: Session): Promise<string> => {
-    if (args.has("revoke")) return ownerOf(session, args.operand);
-    const { app, entries } = await claimTables(session, args.operands, args);
-    if (Object.keys(entries).length > 0) await session.publishCatalog(entries);
-    return app.name;
-  };
-  return key(
-    forApp(
-      args,
-      await withSession(args, claim, asOperator(knownFleet(), artifactKeyFlag().read(args.text("key")))),
-    ),
-  );
+export interface TableKeyRequest extends Omit<KeyRequest, "app">, TableClaim {}
+
+/** Makes or revokes the key of a team that publishes these tables. They need not exist yet. */
+export async function changeTableKey(request: TableKeyRequest): Promise<Output> {
+  return changeKey({ ...request, app: await claimForTeam(request) });
+}
+
+/** Resolves with the name of the app that publishes the tables. */
+async function claimForTeam(request: TableKeyRequest): Promise<string> {
+  await using session = await connectAsOperator(request.access);
+  if (request.isRevocation) return ownerOf(session, request.tables[0] ?? "");
+  const { app, entries } = await claimTables(session, request);
+  if (Object.keys(entries).length > 0) await session.publishCatalog(entries);
+  return app.name;
 }

@@ -1,16 +1,9 @@
 import { isDeepStrictEqual } from "node:util";
-import {
-  type FlagSpec,
-  type ParsedArguments,
-  printNote,
-  refuseFlags,
-  UsageError,
-} from "../../cli/command.ts";
-import { CSV_FLAGS, parseCsvFormat } from "../../cli/tables/csv-flags.ts";
+import { type Output, printNote, UsageError } from "../../cli/command.ts";
+import type { CsvFormat } from "../../cli/tables/csv-flags.ts";
 import { readCsv } from "../../cli/tables/read-csv.ts";
 import { RowSpool } from "../../cli/tables/row-spool.ts";
 import { placeOf, type Source } from "../../cli/tables/source.ts";
-import { parse } from "../../core/config/schema.ts";
 import { loadSqliteWasm } from "../../core/store/engine/sqlite-wasm.ts";
 import { count } from "../../platform/text/count.ts";
 import {
@@ -22,27 +15,18 @@ import {
 } from "../../protocol/apps/release.ts";
 import { packRows } from "../../protocol/apps/rows-blob.ts";
 import { ruleMatches } from "../../protocol/documents/desired-state.ts";
-import { CONDITIONS } from "../../protocol/documents/fleet-document.ts";
 import { ANY_ARCHITECTURE } from "../apps/contents.ts";
 import type { PublishedApp } from "../apps/published-app.ts";
-import type { Session } from "../apps/session.ts";
-import { type Proposal, ship } from "../apps/ship.ts";
+import { Session } from "../apps/session.ts";
+import { type Proposal, planRelease, readBaseline, type ShipRequest, ship } from "../apps/ship.ts";
 import { compareLists, findList, findTable, haveSameColumns, readLines } from "../apps/table-lists.ts";
-import { parseShares } from "../fleet/publish.ts";
 import type { Upload } from "../fleet/registry.ts";
-import { claimTables, ownerOf } from "./owners.ts";
+import { claimTables, ownerOf, type TableClaim } from "./owners.ts";
 import { readPostgres } from "./read-postgres.ts";
 import { toList } from "./table-lines.ts";
 import { describeSchema, inferLayout, type Layout, readSchemas } from "./table-schema.ts";
 
 /** The commands that make a release of tables. It is the current release, with some of its lists replaced or removed. */
-
-export const FOR_FLAG: FlagSpec = {
-  name: "for",
-  placeholder: "LABEL=VALUE",
-  isList: true,
-  doc: "the list is only for the sites with this label, or with site=ID; commas separate alternatives; repeatable",
-};
 
 /** A change to one list. */
 interface Edit {
@@ -54,108 +38,90 @@ interface Edit {
   readonly changes: readonly string[];
 }
 
-/** Publishes the tables that the operands name, each followed by its source. Resolves with the exit code. */
-export async function publish(args: ParsedArguments): Promise<number> {
-  const conditions = readConditions(args);
-  const schemaPath = args.text("schema");
-  const tables = args.operands.filter((_, nth) => nth % 2 === 0);
-  const inputs = args.operands.filter((_, nth) => nth % 2 === 1);
-  if (tables.length > inputs.length)
-    throw new UsageError(
-      `Name a ${args.has("from") ? "query" : "CSV file"} after the table ${tables.at(-1)}`,
-    );
-  const schemas = schemaPath === undefined ? null : readSchemas(schemaPath, await loadSqliteWasm());
+/** A change to the lists for the sites that match `conditions`. */
+export interface ListRequest extends ShipRequest {
+  readonly conditions: List["for"];
+}
+
+export interface PublishTablesRequest extends ListRequest, TableClaim {
+  /** A CSV file or a query for each table. */
+  readonly inputs: readonly string[];
+  readonly origin:
+    | { readonly kind: "csv"; readonly format: CsvFormat }
+    | { readonly kind: "postgres"; readonly url: string };
+  readonly schemaFile: string | undefined;
+  /** True to accept the loss of most rows, of a column, or of the current release. */
+  readonly isForced: boolean;
+}
+
+export interface RemoveTableRequest extends ListRequest {
+  readonly table: string;
+}
+
+export async function publishTables(request: PublishTablesRequest): Promise<Output> {
+  const { tables, conditions, schemaFile, isForced } = request;
+  const schemas = schemaFile === undefined ? null : readSchemas(schemaFile, await loadSqliteWasm());
   const undeclared = tables.find((table) => schemas?.has(table.toLowerCase()) === false);
-  if (undeclared !== undefined) throw new UsageError(`${schemaPath} has no CREATE TABLE ${undeclared}`);
+  if (undeclared !== undefined) throw new UsageError(`${schemaFile} has no CREATE TABLE ${undeclared}`);
   using spools = new DisposableStack();
-  const sources = await readSources(args, inputs, () => spools.use(new RowSpool(ROWS_BYTES_MAX)));
-  return await ship(args, readShares(args), async (session) => {
-    const { app, entries } = await claimTables(session, tables, args);
-    const propose = async (current: Release | null): Promise<Proposal> => {
-      assertReadable(app, current, args);
-      const known = await app.sites();
-      const unknown = [conditions["site"] ?? []].flat().find((site) => !known.has(String(site)));
-      if (unknown !== undefined)
-        throw new UsageError(`--for: the fleet has no site ${JSON.stringify(unknown)}`);
-      await warnIfUnmatched(session, conditions);
-      const edits: Edit[] = [];
-      for (const [nth, source] of sources.entries()) {
-        const table = tables[nth] ?? "";
-        const before = findList(findTable(current?.tables, table), conditions);
-        if (before === undefined && !isDefault(conditions))
-          throw new UsageError(
-            `${table} has no list for the other sites. Publish one without --for first. It may have only a header`,
-          );
-        const declared = schemas?.get(table.toLowerCase());
-        edits.push(
-          await replaceList(app, {
-            table,
-            source,
-            conditions,
-            before,
-            declared,
-            isForced: args.has("force"),
-          }),
-        );
-      }
-      return proposeEdits(
-        current,
-        edits,
-        conditions,
-        [...new Set(sources.map(({ title }) => title))].join(", "),
+  const sources = await readSources(request, () => spools.use(new RowSpool(ROWS_BYTES_MAX)));
+
+  await using session = await Session.connect(request.access);
+  const claim = await claimTables(session, request);
+  const { app } = claim;
+  const current = await readBaseline(app, request);
+  if (!isForced) assertReadable(app, current);
+  const known = await app.sites();
+  const unknown = [conditions["site"] ?? []].flat().find((site) => !known.has(String(site)));
+  if (unknown !== undefined) throw new UsageError(`--for: the fleet has no site ${JSON.stringify(unknown)}`);
+  await warnIfUnmatched(session, conditions);
+
+  const edits: Edit[] = [];
+  for (const [nth, source] of sources.entries()) {
+    const table = tables[nth] ?? "";
+    const before = findList(findTable(current?.tables, table), conditions);
+    if (before === undefined && !isDefault(conditions))
+      throw new UsageError(
+        `${table} has no list for the other sites. Publish one without --for first. It may have only a header`,
       );
-    };
-    return { app, entries, propose };
-  });
+    const declared = schemas?.get(table.toLowerCase());
+    edits.push(await replaceList(app, { table, source, conditions, before, declared, isForced }));
+  }
+  const description = [...new Set(sources.map(({ title }) => title))].join(", ");
+  const proposal = proposeEdits(current, edits, conditions, description);
+  return await ship(session, await planRelease(claim, proposal, request));
 }
 
 async function readSources(
-  args: ParsedArguments,
-  inputs: readonly string[],
+  { inputs, origin }: PublishTablesRequest,
   openSpool: () => RowSpool,
 ): Promise<readonly Source[]> {
-  const from = args.text("from");
-  if (from !== undefined) {
-    refuseFlags(
-      args,
-      CSV_FLAGS.map(({ name }) => name),
-      "a query",
-    );
-    return readPostgres(from, inputs, openSpool);
-  }
-  const format = parseCsvFormat(args);
+  if (origin.kind === "postgres") return readPostgres(origin.url, inputs, openSpool);
   const sources: Source[] = [];
   for (const path of inputs) {
-    const source = await readCsv({ path, format }, openSpool());
+    const source = await readCsv({ path, format: origin.format }, openSpool());
     printNote(source.notes);
     sources.push(source);
   }
   return sources;
 }
 
-/** Removes a table from the sites, or with `--for` one of its lists. Resolves with the exit code. */
-export function removeTable(args: ParsedArguments): Promise<number> {
-  const table = args.operand;
-  const conditions = readConditions(args);
-  return ship(args, null, async (session) => {
-    const app = await session.open(ownerOf(session, table));
-    const propose = async (current: Release | null): Promise<Proposal> => {
-      assertReadable(app, current, args);
-      const lists = findTable(current?.tables, table)?.lists ?? [];
-      if (!lists.some((list) => isDeepStrictEqual(list.for, conditions)))
-        throw new UsageError(
-          `There is no ${titleOf(table, conditions)}. The published lists are: ${lists.map((list) => titleOf(table, list.for)).join("; ") || "none"}`,
-        );
-      const change = `removed ${titleOf(table, conditions)}`;
-      return proposeEdits(
-        current,
-        [{ table, list: null, uploads: [], changes: [change] }],
-        conditions,
-        change,
-      );
-    };
-    return { app, entries: {}, propose };
-  });
+/** Removes a table from the sites, or with conditions one of its lists. */
+export async function removeTable(request: RemoveTableRequest): Promise<Output> {
+  const { table, conditions } = request;
+  await using session = await Session.connect(request.access);
+  const app = await session.open(ownerOf(session, table));
+  const current = await readBaseline(app, request);
+  assertReadable(app, current);
+  const lists = findTable(current?.tables, table)?.lists ?? [];
+  if (!lists.some((list) => isDeepStrictEqual(list.for, conditions)))
+    throw new UsageError(
+      `There is no ${titleOf(table, conditions)}. The published lists are: ${lists.map((list) => titleOf(table, list.for)).join("; ") || "none"}`,
+    );
+  const change = `removed ${titleOf(table, conditions)}`;
+  const edit = { table, list: null, uploads: [], changes: [change] };
+  const proposal = proposeEdits(current, [edit], conditions, change);
+  return await ship(session, await planRelease({ app, entries: {} }, proposal, request));
 }
 
 interface Replacement {
@@ -252,35 +218,11 @@ function replace<T extends object>(items: readonly T[], old: T | undefined, next
 }
 
 /** A release that is made without the current one would silently remove the tables and the lists that the command does not name. */
-function assertReadable(
-  { name, document }: PublishedApp,
-  current: Release | null,
-  args: ParsedArguments,
-): void {
-  if (current !== null || document.all.release === null || args.has("force")) return;
+function assertReadable({ name, document }: PublishedApp, current: Release | null): void {
+  if (current !== null || document.all.release === null) return;
   throw new UsageError(
     `The registry has lost the current release of ${name}. Publish all of its tables again with --force, and then the lists that need --for`,
   );
-}
-
-/** Unlike an app, a table goes to all sites at once by default. A site cannot tell a wrong price, so a soak would show nothing. */
-function readShares(args: ParsedArguments): readonly number[] | null {
-  if (args.has("steps")) return parseShares(args);
-  return args.has("pilots") ? [] : null;
-}
-
-function readConditions(args: ParsedArguments): List["for"] {
-  const labels = new Map<string, readonly string[]>();
-  for (const text of args.list(FOR_FLAG.name)) {
-    const [, name = "", values = ""] = /^([^=]+)=(.+)$/.exec(text) ?? [];
-    if (["", "node", "arch", "share"].includes(name))
-      throw new UsageError(
-        `--for: found ${JSON.stringify(text)}, but it must be like region=north or site=0421`,
-      );
-    // A site has one value for a label, so a second one can only be an alternative.
-    labels.set(name, [...new Set([...(labels.get(name) ?? []), ...values.split(",")])].sort());
-  }
-  return parse(CONDITIONS, Object.fromEntries(labels), (faults) => new UsageError(`--for: ${faults}`));
 }
 
 /** It is no error, since a list may be published before its sites get their label. A team cannot read the labels. */

@@ -43,11 +43,20 @@ export async function withBrokerLogin<T>(
   findLogin: () => BrokerUrl["login"],
   connection: Connection,
   act: BrokerAction<T>,
-  fleet = knownFleet(),
 ): Promise<T> {
-  const { access, login } = resolveBroker(fleet, findLogin, connection);
-  const broker = await FleetBroker.open(fleet, access, login);
+  const fleet = knownFleet();
+  const broker = await openBroker(fleet, findLogin, connection);
   return act(broker, fleet).finally(() => broker.close());
+}
+
+/** Connects as `withBrokerLogin` does. The caller closes the connection. */
+export async function openBroker(
+  fleet: Fleet,
+  findLogin: () => BrokerUrl["login"],
+  connection: Connection,
+): Promise<FleetBroker> {
+  const { access, login } = resolveBroker(fleet, findLogin, connection);
+  return FleetBroker.open(fleet, access, login);
 }
 
 /** Returns the broker and the login that `connection`, the environment and the fleet's directory select. */

@@ -7,14 +7,14 @@ const WAIT_MS = 60_000;
 const RETRY_MS = 200;
 
 /**
- * A second login as the same broker user ends the first. This runs `act` with one of the `users` that no other command holds a lock on in
- * `directory`. Rejects with `command-failed` if none becomes free.
+ * A second login as the same broker user ends the first. This locks one of the `users` that no other command has locked in
+ * `directory`, until `held` is disposed. Rejects with `command-failed` if none becomes free.
  */
-export async function withFreeUser<T>(
+export async function takeFreeUser(
   users: readonly string[],
   directory: string,
-  act: (user: string) => Promise<T>,
-): Promise<T> {
+  held: AsyncDisposableStack,
+): Promise<string> {
   const endMs = clock.nowMs() + WAIT_MS;
   const { user, lock } = await retry({ clock }, RETRY_MS, async () => {
     for (const user of users) {
@@ -31,5 +31,6 @@ export async function withFreeUser<T>(
       `${users.length} other commands are using this login. Stop one of them.`,
     );
   });
-  return act(user).finally(() => lock.release());
+  held.defer(() => lock.release());
+  return user;
 }

@@ -39,8 +39,8 @@ const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
   "Rollout stopped: another document was published after this rollout was prepared. That document was not overwritten.";
 
-export interface RunOptions {
-  readonly rollout: Rollout;
+/** How long a rollout waits for the sites, and how many of them may fail. */
+export interface RunLimits {
   readonly soakMs: number;
   /** A site that is silent or applying for this long counts as failed. */
   readonly deadlineMs: number;
@@ -48,6 +48,13 @@ export interface RunOptions {
   readonly stopAt: number;
   /** These sites receive the steps too, but their results are ignored. */
   readonly skipped: readonly string[];
+}
+
+/** With this `stopAt`, a rollout is never undone. */
+export const NEVER_STOP = 100;
+
+interface RunOptions extends RunLimits {
+  readonly rollout: Rollout;
   /** The file that records which sites are participating, and their earlier problems. A restarted run cannot learn this from the broker. */
   readonly statePath: string | null;
 }
@@ -169,7 +176,7 @@ export class RolloutRun {
         return null;
       }
       // A single step that is never undone has nothing to learn from the sites that are offline.
-      const isTrial = stopAt < 100 || rollout.steps.length > 1;
+      const isTrial = stopAt < NEVER_STOP || rollout.steps.length > 1;
       const isUntried = isTrial && online === 0 && sitesAt(sites, "offline").length > 0;
       if (isUntried && nowMs - beganMs >= deadlineMs)
         throw stalled(`No site in the step "${step.label}" is online`);
@@ -409,20 +416,18 @@ function loadRun(path: string, args: ParsedArguments): RolloutRun {
   if (rollout.fleet !== fleet.fleet)
     throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is for ${fleet.fleet}`);
   return new RolloutRun({
-    ...parseRunFlags(args, knownSites(fleet, parseCommaList(args, "skip"))),
+    ...parseRunLimits(args),
+    skipped: knownSites(fleet, parseCommaList(args, "skip")),
     rollout,
     statePath: `${path}.sites`,
   });
 }
 
 /** Throws a `UsageError` if a flag is invalid. */
-export function parseRunFlags(
-  args: ParsedArguments,
-  skipped: readonly string[],
-): Omit<RunOptions, "rollout" | "statePath"> {
+export function parseRunLimits(args: ParsedArguments): RunLimits {
   const soakMs = SOAK.readMs(args);
   const deadlineMs = DEADLINE.readMs(args);
   const stopAt = Number(args.text("stop-at") ?? "2");
   if (!(stopAt >= 0 && stopAt <= 100)) throw new UsageError("--stop-at must be a percentage from 0 to 100");
-  return { soakMs, deadlineMs, stopAt, skipped };
+  return { soakMs, deadlineMs, stopAt, skipped: parseCommaList(args, "skip") };
 }
