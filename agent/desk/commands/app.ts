@@ -27,10 +27,8 @@ import type { ShipRequest } from "../apps/ship.ts";
 import { history, list, type StatusRequest, status, watch } from "../apps/show.ts";
 import { SITE_VALUES_FILE } from "../apps/source.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
-import { parseShares } from "../fleet/publish.ts";
-import { DEADLINE, parseRunLimits } from "../fleet/rollout/rollout-run.ts";
 import { exclusiveHandler, handler, printOutput } from "./handler.ts";
-import { RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
+import { DEADLINE, parseRunLimits, parseShares, RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
 
 const KEY_FLAG: FlagSpec = {
   name: "key",

@@ -3,6 +3,7 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
+  parseCommaList,
   UsageError,
 } from "../../cli/command.ts";
 import { collect, MESSAGE_DAYS_FLAG, QUOTA_FLAG } from "../../server/collector/collect.ts";
@@ -20,10 +21,19 @@ import { exclusively } from "../../server/fleet/fleet-file.ts";
 import { COLLECTOR_KEY } from "../../server/fleet/secret-files.ts";
 import { type PruneRequest, prune } from "../apps/prune.ts";
 import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
+import { DOCUMENT_FILE } from "../fleet/directory/document-file.ts";
 import { FLEET_KEY, GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
 import { INIT_FLAGS, init } from "../fleet/init.ts";
-import { get, plan, publish, seal } from "../fleet/publish.ts";
+import {
+  type DocumentRequest,
+  get,
+  type PublishRequest,
+  plan,
+  publish,
+  type SiteRequest,
+  seal,
+} from "../fleet/publish.ts";
 import { showSites } from "../fleet/show-sites.ts";
 import { upgrade } from "../fleet/upgrade/upgrade.ts";
 import { REPLACEABLE_KEYS, type RekeyRequest, rekeyFleet } from "../rekey.ts";
@@ -94,7 +104,7 @@ export const fleetCommand: CommandGroup = {
       operands: "[SITE]",
       flags: BROKER_FLAGS,
       examples: { "trivet fleet get > fleet.yaml": "saves the current document for editing" },
-      run: get,
+      run: handler(parseSite, get),
     },
     {
       name: "plan",
@@ -104,7 +114,7 @@ export const fleetCommand: CommandGroup = {
       examples: {
         "trivet fleet plan": "lists the changes and the affected sites, and publishes nothing",
       },
-      run: plan,
+      run: handler(parseDocumentFile, plan),
     },
     {
       name: "publish",
@@ -124,7 +134,7 @@ export const fleetCommand: CommandGroup = {
       examples: {
         "trivet fleet publish": "sends the document to all sites at once",
       },
-      run: (args) => exclusively(() => publish(args)),
+      run: exclusiveHandler(parsePublish, publish),
     },
     {
       name: "seal",
@@ -132,7 +142,7 @@ export const fleetCommand: CommandGroup = {
       operands: "SITE",
       flags: [JSON_FLAG],
       examples: { "trivet fleet seal 0421 <pin.txt": "prints a value to put into a document" },
-      run: seal,
+      run: handler((args) => args.operand, seal),
     },
     {
       name: "rekey",
@@ -207,6 +217,24 @@ export const fleetCommand: CommandGroup = {
     },
   ],
 };
+
+function parseSite(args: ParsedArguments): SiteRequest {
+  return { connection: parseConnection(args), site: args.operand };
+}
+
+function parseDocumentFile(args: ParsedArguments): DocumentRequest {
+  return { connection: parseConnection(args), path: args.operand || DOCUMENT_FILE };
+}
+
+function parsePublish(args: ParsedArguments): PublishRequest {
+  return {
+    ...parseDocumentFile(args),
+    keyFile: args.text(FLEET_KEY.name),
+    newKeyFile: args.text("new-key"),
+    overwrites: args.has("replace"),
+    skipped: parseCommaList(args, SKIP.name),
+  };
+}
 
 function parseRekey(args: ParsedArguments): RekeyRequest {
   const which = REPLACEABLE_KEYS.find((each) => each === args.operand);

@@ -13,8 +13,6 @@ import { BROKER_FLAGS, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection
 import { bump, rollBack } from "../apps/deploy.ts";
 import { history, list } from "../apps/show.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
-import { parseShares } from "../fleet/publish.ts";
-import { DEADLINE } from "../fleet/rollout/rollout-run.ts";
 import { changeTableKey, forOwner, type TableKeyRequest } from "../tables/owners.ts";
 import {
   type PublishTablesRequest,
@@ -37,7 +35,7 @@ import {
   WATCH_FLAG,
 } from "./app.ts";
 import { exclusiveHandler, handler } from "./handler.ts";
-import { RUN_FLAGS, SKIP } from "./rollout.ts";
+import { DEADLINE, parseShares, RUN_FLAGS, SKIP } from "./rollout.ts";
 
 const TAKE_OVER_FLAG: FlagSpec = {
   name: "take-over",

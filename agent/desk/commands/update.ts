@@ -5,28 +5,84 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
+  parseChoice,
   printResult,
   UsageError,
 } from "../../cli/command.ts";
 import { installCommand, installStatusCommand } from "../../cli/commands/update.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
+import { optionalTimeWindow } from "../../core/config/setting-kind.ts";
 import {
+  KINDS,
   type OpenArtifact,
   openArtifact,
   verifyFiles,
   writeArtifact,
 } from "../../protocol/artifacts/artifact.ts";
 import { parseTrustedKey, verifySigned } from "../../protocol/keys/signature.ts";
-import { BROKER_FLAGS } from "../../server/fleet/connection-flags.ts";
-import { exclusively } from "../../server/fleet/fleet-file.ts";
-import { BUILD_FLAGS, buildFromFiles, planBuilds, signed } from "../fleet/build-artifact.ts";
+import { BROKER_FLAGS, parseConnection } from "../../server/fleet/connection-flags.ts";
+import { type BuildOptions, buildFromFiles, planBuilds, signed } from "../fleet/build-artifact.ts";
+import { DOCUMENT_FILE } from "../fleet/directory/document-file.ts";
 import { artifactKeyFlag, FLEET_KEY } from "../fleet/directory/secrets.ts";
-import { ARTIFACT_KEY, add, DESTINATION_FLAGS, deploy, ENTRY_FLAGS } from "../fleet/install.ts";
-import { patch } from "../fleet/patch.ts";
-import { RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
+import {
+  type AddRequest,
+  ARTIFACT_KEY,
+  add,
+  type DeployUpdateRequest,
+  deploy,
+  type EntryRequest,
+  type UpdateRequest,
+} from "../fleet/install.ts";
+import { type PatchRequest, patch } from "../fleet/patch.ts";
+import { exclusiveHandler, handler } from "./handler.ts";
+import { parseRunLimits, parseSteps, RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
 import { publishCommand } from "./update-publish.ts";
 
 const KEY = artifactKeyFlag();
+
+const BUILD_FLAGS: readonly FlagSpec[] = [
+  { name: "name", placeholder: "NAME", doc: "the software's name (default: from a file NAME_VERSION...)" },
+  { name: "version", placeholder: "VERSION", doc: "its version (default: from the first file's name)" },
+  {
+    name: "kind",
+    placeholder: KINDS.join("|"),
+    doc: "what the artifact contains (default: packages)",
+  },
+  {
+    name: "compatible",
+    placeholder: "BOARD",
+    isList: true,
+    doc: "a supported board, as named in /proc/device-tree/compatible, or an architecture such as arm64; repeatable (default: the architecture in the packages' file names, or any)",
+  },
+  { name: "number", placeholder: "N", doc: "orders the releases (default: the current Unix time)" },
+  { name: "after", placeholder: "N", doc: "the lowest number that this release may be installed over" },
+  { name: "drain", doc: "move the pods off a box before installing" },
+];
+
+const DESTINATION_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "at",
+    placeholder: "URL",
+    doc: "where sites download the artifact: the URL of its directory, or one that ends in .tvt (default: the fleet's server, or `updates` in fleet.json)",
+  },
+  {
+    name: "to",
+    placeholder: "DIR",
+    doc: "put the artifact into this directory, which your web server serves",
+  },
+];
+
+const ENTRY_FLAGS: readonly FlagSpec[] = [
+  ...DESTINATION_FLAGS,
+  {
+    name: "attempt",
+    placeholder: "N",
+    doc: "make sites retry an artifact that has failed there, with a number that you have not used for it",
+  },
+];
+
+/** The flags that `trivet rollout run` needs again, to continue an interrupted rollout. */
+const RESUMED_FLAGS = ["soak", "stop-at", "deadline", "skip"];
 
 const ROLLOUT_FLAGS: readonly FlagSpec[] = [
   FLEET_KEY,
@@ -50,7 +106,7 @@ const deployCommand: Command = {
     "trivet update deploy trivet_*.deb trivet-node_*.deb --pilots 0007":
       "updates site 0007 first, and stops if a box has to roll back",
   },
-  run: deploy,
+  run: handler(parseDeploy, deploy),
 };
 
 const patchCommand: Command = {
@@ -66,7 +122,7 @@ const patchCommand: Command = {
     "trivet update patch --pilots 0007":
       "patches site 0007 first, one box at a time, and reboots the boxes that need it",
   },
-  run: patch,
+  run: handler(parsePatch, patch),
 };
 
 const createCommand: Command = {
@@ -81,7 +137,7 @@ const createCommand: Command = {
   async run(args) {
     const [path = "", ...files] = args.operands;
     const key = args.has("key") || existsSync(KEY.defaultPath) ? KEY.read(args.text(KEY.name)) : null;
-    const [build, other] = planBuilds(files, args);
+    const [build, other] = planBuilds(files, parseBuildOptions(args));
     if (build === undefined || other !== undefined)
       throw new UsageError("The packages are for several architectures. Create one artifact for each");
     await buildFromFiles(path, build, key);
@@ -134,7 +190,7 @@ const addCommand: Command = {
   examples: {
     "trivet update add menu-31.tvt": "edits fleet.yaml, and publishes nothing",
   },
-  run: (args) => exclusively(() => add(args)),
+  run: exclusiveHandler(parseAdd, add),
 };
 
 export const updateCommand: CommandGroup = {
@@ -152,6 +208,62 @@ export const updateCommand: CommandGroup = {
     installStatusCommand,
   ],
 };
+
+function parseDeploy(args: ParsedArguments): DeployUpdateRequest {
+  return { ...parseUpdate(args), paths: args.operands, build: parseBuildOptions(args) };
+}
+
+function parsePatch(args: ParsedArguments): PatchRequest {
+  return { ...parseUpdate(args), isRetry: args.has("retry") };
+}
+
+function parseAdd(args: ParsedArguments): AddRequest {
+  return {
+    ...parseEntry(args),
+    artifactPath: args.operand,
+    documentPath: args.text("document") ?? DOCUMENT_FILE,
+  };
+}
+
+function parseUpdate(args: ParsedArguments): UpdateRequest {
+  const window = args.text("window");
+  if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
+    throw new UsageError(`--window: ${optionalTimeWindow.allowed}`);
+  return {
+    ...parseEntry(args),
+    steps: parseSteps(args),
+    limits: parseRunLimits(args),
+    resumeFlags: RESUMED_FLAGS.flatMap((name) => args.list(name).map((value) => `--${name} ${value}`)),
+    artifactKeyFile: args.text(ARTIFACT_KEY.name),
+    window,
+  };
+}
+
+function parseEntry(args: ParsedArguments): EntryRequest {
+  return {
+    connection: parseConnection(args),
+    url: args.text("at"),
+    directory: args.text("to"),
+    attempt: parseNumber(args, "attempt"),
+  };
+}
+
+function parseBuildOptions(args: ParsedArguments): BuildOptions {
+  return {
+    name: args.text("name"),
+    version: args.text("version"),
+    kind: parseChoice(args, "kind", KINDS),
+    compatible: args.list("compatible"),
+    number: parseNumber(args, "number"),
+    after: parseNumber(args, "after") ?? 0,
+    drain: args.has("drain"),
+  };
+}
+
+/** The schema of the manifest or the document that gets the number refuses a bad one. */
+function parseNumber(args: ParsedArguments, name: string): number | undefined {
+  return args.has(name) ? Number(args.text(name)) : undefined;
+}
 
 async function verify(artifact: OpenArtifact, keyPath: string): Promise<void> {
   const key = parseTrustedKey(readTextFile(keyPath), keyPath);

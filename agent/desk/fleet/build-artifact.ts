@@ -3,14 +3,13 @@ import { createReadStream } from "node:fs";
 import { stat } from "node:fs/promises";
 import { basename } from "node:path";
 import { isDeepStrictEqual } from "node:util";
-import { type FlagSpec, type ParsedArguments, parseChoice, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import {
   type Artifact,
   buildArtifact,
   hashFile,
-  KINDS,
   type Manifest,
   openArtifact,
   verifyFiles,
@@ -20,30 +19,23 @@ import { ARCHITECTURES } from "../../protocol/artifacts/artifact-policy.ts";
 import type { FleetDocument, Rule, SoftwareEntry } from "../../protocol/documents/fleet-document.ts";
 import { signWith } from "../../protocol/keys/signature.ts";
 
-export const BUILD_FLAGS: readonly FlagSpec[] = [
-  { name: "name", placeholder: "NAME", doc: "the software's name (default: from a file NAME_VERSION...)" },
-  { name: "version", placeholder: "VERSION", doc: "its version (default: from the first file's name)" },
-  {
-    name: "kind",
-    placeholder: KINDS.join("|"),
-    doc: "what the artifact contains (default: packages)",
-  },
-  {
-    name: "compatible",
-    placeholder: "BOARD",
-    isList: true,
-    doc: "a supported board, as named in /proc/device-tree/compatible, or an architecture such as arm64; repeatable (default: the architecture in the packages' file names, or any)",
-  },
-  { name: "number", placeholder: "N", doc: "orders the releases (default: the current Unix time)" },
-  { name: "after", placeholder: "N", doc: "the lowest number that this release may be installed over" },
-  { name: "drain", doc: "move the pods off a box before installing" },
-];
-
 /** Debian's `NAME_VERSION_ARCHITECTURE.deb`. */
 const FILE_NAME = /^(?<name>[^_]+)_(?<version>[^_]+?)(?:_(?<architecture>[^_]+))?\.deb$/;
 
 function parseFileName(path: string): Partial<Record<"name" | "version" | "architecture", string>> {
   return FILE_NAME.exec(basename(path))?.groups ?? {};
+}
+
+/** What to say about the files in an artifact's manifest. The files' names and the time fill in what is undefined. */
+export interface BuildOptions {
+  readonly name: string | undefined;
+  readonly version: string | undefined;
+  readonly kind: Manifest["kind"] | undefined;
+  /** Empty for the architectures in the files' names. */
+  readonly compatible: readonly string[];
+  readonly number: number | undefined;
+  readonly after: number;
+  readonly drain: boolean;
 }
 
 /** What goes into one artifact. */
@@ -53,18 +45,18 @@ export interface Build {
 }
 
 /**
- * Returns the artifacts to build from `files` and `BUILD_FLAGS`. A box rejects a package for another architecture, so each architecture
+ * Returns the artifacts to build from `files`. A box rejects a package for another architecture, so each architecture
  * gets an artifact of its own, unless `--compatible` is given. Throws a `UsageError`.
  */
-export function planBuilds(files: readonly string[], args: ParsedArguments): readonly Build[] {
+export function planBuilds(files: readonly string[], options: BuildOptions): readonly Build[] {
   assertOneVersion(files);
-  const release = describeRelease(findMainFile(files), args);
+  const release = describeRelease(findMainFile(files), options);
   const byArchitecture = Map.groupBy(files, (file) =>
     ARCHITECTURES.find((each) => each === parseFileName(file).architecture),
   );
   const architectures = ARCHITECTURES.filter((each) => byArchitecture.has(each));
-  if (args.has("compatible") || architectures.length === 0)
-    return [{ description: { ...release, compatible: args.list("compatible") }, files }];
+  if (options.compatible.length > 0 || architectures.length === 0)
+    return [{ description: { ...release, compatible: options.compatible }, files }];
   const common = byArchitecture.get(undefined) ?? [];
   const builds = architectures.map((architecture) => ({
     description: { ...release, compatible: [architecture] },
@@ -93,22 +85,22 @@ function findMainFile(files: readonly string[]): string {
   return files.find((file) => parseFileName(file).name === "trivet") ?? first;
 }
 
-function describeRelease(file: string, args: ParsedArguments): Omit<Manifest, "files" | "compatible"> {
-  if (/\.(?:ya?ml|tar|tgz|tar\.gz)$/.test(file) && !args.has("kind"))
+function describeRelease(file: string, options: BuildOptions): Omit<Manifest, "files" | "compatible"> {
+  if (/\.(?:ya?ml|tar|tgz|tar\.gz)$/.test(file) && options.kind === undefined)
     throw new UsageError(
       `${basename(file)} is no Debian package. To ship manifests and images, use trivet app deploy`,
     );
-  const name = args.text("name") ?? parseFileName(file).name;
-  const version = args.text("version") ?? parseFileName(file).version;
+  const name = options.name ?? parseFileName(file).name;
+  const version = options.version ?? parseFileName(file).version;
   if (name === undefined || version === undefined)
     throw new UsageError(`Pass --name and --version, since ${basename(file)} is not named NAME_VERSION`);
   return {
     name,
     version,
-    kind: parseChoice(args, "kind", KINDS) ?? "packages",
-    number: Number(args.text("number") ?? Math.floor(Date.now() / 1_000)),
-    after: Number(args.text("after") ?? 0),
-    drain: args.has("drain"),
+    kind: options.kind ?? "packages",
+    number: options.number ?? Math.floor(Date.now() / 1_000),
+    after: options.after,
+    drain: options.drain,
   };
 }
 

@@ -3,16 +3,9 @@ import { existsSync } from "node:fs";
 import { copyFile, rename, rm } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
-import {
-  EXIT_CODE,
-  type FlagSpec,
-  type ParsedArguments,
-  parseCommaList,
-  printResult,
-  UsageError,
-} from "../../cli/command.ts";
+import { EXIT_CODE, type Output, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { isWebUrl, optionalTimeWindow } from "../../core/config/setting-kind.ts";
+import { isWebUrl } from "../../core/config/setting-kind.ts";
 import { fieldsOf } from "../../platform/encoding/codec.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { hashFile } from "../../protocol/artifacts/artifact.ts";
@@ -22,12 +15,12 @@ import {
   type SoftwareEntry,
   signDocument,
 } from "../../protocol/documents/fleet-document.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import { exclusively, type Fleet, knownFleet, knownSites, readFleet } from "../../server/fleet/fleet-file.ts";
-import { findOfficeLogin, withBroker } from "../../server/fleet/with-broker.ts";
+import { type Connection, findOfficeLogin, withBroker } from "../../server/fleet/with-broker.ts";
 import {
   type Build,
+  type BuildOptions,
   buildFromFiles,
   type Listed,
   listArtifact,
@@ -36,37 +29,45 @@ import {
 } from "./build-artifact.ts";
 import { DOCUMENT_FILE, editDocument, parseDocument, recordVersion } from "./directory/document-file.ts";
 import { artifactKeyFlag } from "./directory/secrets.ts";
-import { assertKnown, parseShares, withSuccessions, writeRollout } from "./publish.ts";
+import { assertKnown, type StepsRequest, withSuccessions, writeRollout } from "./publish.ts";
 import { ARTIFACTS, Repository, tagOf } from "./registry.ts";
 import { assertFinished, bytesOf, lastStepOf } from "./rollout/rollout.ts";
-import { log, parseRunLimits, rollOut } from "./rollout/rollout-run.ts";
+import { log, type RunLimits, rollOut } from "./rollout/rollout-run.ts";
 import { nextVersion, readSigners } from "./signers.ts";
 
 export const ARTIFACT_KEY = artifactKeyFlag("artifact-key");
 
-export const DESTINATION_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "at",
-    placeholder: "URL",
-    doc: "where sites download the artifact: the URL of its directory, or one that ends in .tvt (default: the fleet's server, or `updates` in fleet.json)",
-  },
-  {
-    name: "to",
-    placeholder: "DIR",
-    doc: "put the artifact into this directory, which your web server serves",
-  },
-];
+/** Where the sites get artifacts from. */
+export interface EntryRequest {
+  readonly connection: Connection;
+  /** The URL of the artifact or of its directory. The default is the fleet's. */
+  readonly url: string | undefined;
+  /** The directory that the web server serves. */
+  readonly directory: string | undefined;
+  /** A new number makes the sites retry an artifact that has failed there. */
+  readonly attempt: number | undefined;
+}
 
-export const ENTRY_FLAGS: readonly FlagSpec[] = [
-  ...DESTINATION_FLAGS,
-  {
-    name: "attempt",
-    placeholder: "N",
-    doc: "make sites retry an artifact that has failed there, with a number that you have not used for it",
-  },
-];
+export interface AddRequest extends EntryRequest {
+  readonly artifactPath: string;
+  readonly documentPath: string;
+}
 
-const RESUMED_FLAGS = ["soak", "stop-at", "deadline", "skip"];
+export interface UpdateRequest extends EntryRequest {
+  readonly steps: StepsRequest;
+  readonly limits: RunLimits;
+  /** The flags that give `trivet rollout run` the same limits, as the user has written them. */
+  readonly resumeFlags: readonly string[];
+  readonly artifactKeyFile: string | undefined;
+  /** A new update window for the sites. */
+  readonly window: string | undefined;
+}
+
+export interface DeployUpdateRequest extends UpdateRequest {
+  /** Artifacts, or else the files to build them from. */
+  readonly paths: readonly string[];
+  readonly build: BuildOptions;
+}
 
 /** Where an artifact is published. */
 interface Destination {
@@ -80,11 +81,11 @@ interface ListedFile extends Listed {
   readonly path: string;
 }
 
-/** Adds an artifact to the software listed in a document file. The default file is `fleet.yaml`. */
-export async function add(args: ParsedArguments): Promise<void> {
-  const path = args.text("document") ?? DOCUMENT_FILE;
-  const { url, directory } = parseDestination(args, readFleet());
-  const listed = await listAt(args.operand, url, args);
+/** Adds an artifact to the software listed in a document file.  */
+export async function add(request: AddRequest): Promise<Output> {
+  const path = request.documentPath;
+  const { url, directory } = findDestination(request, readFleet());
+  const listed = await listAt(request.artifactPath, url, request);
   await upload(listed, { url, directory });
   await editDocument(path, (document) => withSoftware(document, listed));
   const { manifest, entry } = listed;
@@ -92,11 +93,10 @@ export async function add(args: ParsedArguments): Promise<void> {
     directory === null && typeof url === "string"
       ? ` Upload the artifact to ${withoutLogin(entry.from)}.`
       : "";
-  printResult(
-    args,
-    entry,
-    `Added ${manifest.name} ${manifest.version} to ${path}.${advice} To roll it out, run trivet rollout create.`,
-  );
+  return {
+    result: entry,
+    text: `Added ${manifest.name} ${manifest.version} to ${path}.${advice} To roll it out, run trivet rollout create.`,
+  };
 }
 
 /** What `rollOutArtifacts` rolls out. */
@@ -109,40 +109,41 @@ export interface ArtifactSource {
   readonly assertReady?: (published: FleetDocument) => void;
 }
 
-/** Rolls out the artifacts that the operands name, or that they are the files of. Resolves with the exit code. */
-export function deploy(args: ParsedArguments): Promise<number> {
-  if (args.operands.every((path) => path.endsWith(".tvt")))
-    return rollOutArtifacts(args, {
-      artifacts: args.operands,
-      file: `${basename(args.operand, ".tvt")}.rollout`,
+/** Rolls out the artifacts in `paths`, or those that it builds from these files. */
+export function deploy(request: DeployUpdateRequest): Promise<Output> {
+  const { paths } = request;
+  if (paths.every((path) => path.endsWith(".tvt")))
+    return rollOutArtifacts(request, {
+      artifacts: paths,
+      file: `${basename(paths[0] ?? "", ".tvt")}.rollout`,
     });
-  const builds = planBuilds(args.operands, args);
+  const builds = planBuilds(paths, request.build);
   const [file = ""] = builds.map((each) => `${stemOf(each)}.rollout`);
-  return rollOutArtifacts(args, { artifacts: (directory) => build(args, builds, directory), file });
+  return rollOutArtifacts(request, {
+    artifacts: (directory) => build(request.artifactKeyFile, builds, directory),
+    file,
+  });
 }
 
-/** Rolls out artifacts by adding them to the published document. Resolves with the exit code. */
-export async function rollOutArtifacts(args: ParsedArguments, source: ArtifactSource): Promise<number> {
-  // Check all flags first, because the build may take a long time.
-  const shares = parseShares(args);
-  const window = args.text("window");
-  if (window !== undefined && optionalTimeWindow.parse(window) === undefined)
-    throw new UsageError(`--window: ${optionalTimeWindow.allowed}`);
+/** Rolls out artifacts by adding them to the published document.  */
+export async function rollOutArtifacts(request: UpdateRequest, source: ArtifactSource): Promise<Output> {
+  const { connection, steps, limits, window } = request;
+  // Check the key and the sites first, because the build may take a long time.
   const fleet = knownFleet();
-  const { key } = readSigners({ keyFile: args.text("key"), newKeyFile: args.text("new-key") }, fleet, {
+  const { key } = readSigners(steps, fleet, {
     fleet: fleet.fleet,
     version: 1,
   });
-  knownSites(fleet, parseCommaList(args, "pilots"));
-  knownSites(fleet, parseRunLimits(args).skipped);
-  const { url, directory } = parseDestination(args, fleet);
+  knownSites(fleet, steps.pilots);
+  knownSites(fleet, steps.skipped);
+  const { url, directory } = findDestination(request, fleet);
 
   const { artifacts, file } = source;
   const paths = typeof artifacts === "function" ? await artifacts(directory ?? ".") : artifacts;
   const removeBuilt = async (): Promise<void> => {
     if (paths !== artifacts) for (const path of paths) await rm(path);
   };
-  const listed = await Promise.all(paths.map((path) => listAt(path, url, args)));
+  const listed = await Promise.all(paths.map((path) => listAt(path, url, request)));
   const prepare = async (broker: FleetBroker) => {
     assertDistinct(listed);
     const before = (await broker.documents([""])).get("") ?? (await publishFirst(broker, key));
@@ -150,29 +151,28 @@ export async function rollOutArtifacts(args: ParsedArguments, source: ArtifactSo
     source.assertReady?.(before);
     const settings = window !== undefined && { settings: { ...before.settings, "update-window": window } };
     const after = { ...listed.reduce(withSoftware, before), ...settings };
-    const written = await writeRollout(file, { before, after, shares }, broker, args);
+    const written = await writeRollout(file, { before, after }, broker, steps);
     for (const each of listed) await upload(each, { url, directory });
     return { before, ...written };
   };
-  const { before, rollout, summary } = await exclusively(() =>
-    withBroker(parseConnection(args), prepare),
-  ).catch(async (error: unknown) => {
-    // Delete the artifacts that were just built. Otherwise `trivet update publish` on this directory would offer them to the sites.
-    await removeBuilt();
-    throw error;
-  });
-  const flags = RESUMED_FLAGS.flatMap((name) => args.list(name).map((value) => ` --${name} ${value}`));
+  const { before, rollout, summary } = await exclusively(() => withBroker(connection, prepare)).catch(
+    async (error: unknown) => {
+      // Delete the artifacts that were just built. Otherwise `trivet update publish` on this directory would offer them to the sites.
+      await removeBuilt();
+      throw error;
+    },
+  );
   if (typeof url === "string")
     for (const { path, entry } of listed)
       log(`The sites will download ${path} from ${withoutLogin(entry.from)}. They wait until it is there.`);
   else await removeBuilt();
   log(
-    `${summary}\nIf this command is interrupted, continue with: trivet rollout run ${file}${flags.join("")}`,
+    `${summary}\nIf this command is interrupted, continue with: trivet rollout run ${[file, ...request.resumeFlags].join(" ")}`,
   );
-  const code = await rollOut(args, file);
-  const outcome = code === EXIT_CODE.failed ? rollout.undo : lastStepOf(rollout);
+  const output = await rollOut({ connection, path: file, limits });
+  const outcome = output.exitCode === EXIT_CODE.failed ? rollout.undo : lastStepOf(rollout);
   await exclusively(() => updateDocumentFile(before, openDocument(bytesOf(outcome), [key]).content));
-  return code;
+  return output;
 }
 
 /** Throws a `UsageError` if one artifact would take the place of another, on the web server or in the document. */
@@ -191,11 +191,11 @@ function assertDistinct(listed: readonly ListedFile[]): void {
 
 /** Builds and signs artifacts in `directory`, and resolves with their paths. */
 export async function build(
-  args: ParsedArguments,
+  keyFile: string | undefined,
   builds: readonly Build[],
   directory: string,
 ): Promise<readonly string[]> {
-  const key = ARTIFACT_KEY.read(args.text(ARTIFACT_KEY.name));
+  const key = ARTIFACT_KEY.read(keyFile);
   const paths: string[] = [];
   try {
     for (const each of builds) {
@@ -217,19 +217,20 @@ function stemOf({ description: { name, version, number } }: Build): string {
   return `${name}_${version}_${number}`;
 }
 
-/** Reads `--at` and `--to`. Throws a `UsageError`. */
-function parseDestination(args: ParsedArguments, fleet: Fleet | null): Destination {
-  if (fleet?.hasServer && !args.has("at")) {
-    if (args.has("to")) throw new UsageError("Pass the URL of the directory in --to with --at");
+/** Throws a `UsageError`. */
+function findDestination(request: EntryRequest, fleet: Fleet | null): Destination {
+  if (fleet?.hasServer && request.url === undefined) {
+    if (request.directory !== undefined)
+      throw new UsageError("Pass the URL of the directory in --to with --at");
     return {
-      url: new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), parseConnection(args)),
+      url: new Repository(fleet, ARTIFACTS, findOfficeLogin("operator"), request.connection),
       directory: null,
     };
   }
-  const url = args.text("at") ?? fleet?.updates ?? null;
+  const url = request.url ?? fleet?.updates ?? null;
   if (url === null) throw new UsageError("Pass the URL from which the sites download software with --at");
   if (!isWebUrl(url)) throw new UsageError("--at must be an http:// or https:// URL");
-  return { url, directory: args.text("to") ?? null };
+  return { url, directory: request.directory ?? null };
 }
 
 async function upload(listed: ListedFile, { url, directory }: Destination): Promise<void> {
@@ -256,7 +257,7 @@ function withoutLogin(url: string): string {
   return origin + pathname;
 }
 
-async function listAt(path: string, url: Destination["url"], args: ParsedArguments): Promise<ListedFile> {
+async function listAt(path: string, url: Destination["url"], { attempt }: EntryRequest): Promise<ListedFile> {
   const { manifest, entry } = await listArtifact(path, "");
   const inDirectory = (base: string) =>
     new URL(base).pathname.endsWith(".tvt")
@@ -266,7 +267,7 @@ async function listAt(path: string, url: Destination["url"], args: ParsedArgumen
   return {
     path,
     manifest,
-    entry: { ...entry, from, ...(args.has("attempt") && { attempt: Number(args.text("attempt")) }) },
+    entry: { ...entry, from, ...(attempt !== undefined && { attempt }) },
   };
 }
 

@@ -1,22 +1,26 @@
 import { existsSync } from "node:fs";
-import type { ParsedArguments } from "../../cli/command.ts";
+import type { Output } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type Manifest, PATCHES } from "../../protocol/artifacts/artifact.ts";
 import type { FleetDocument } from "../../protocol/documents/fleet-document.ts";
-import { build, rollOutArtifacts } from "./install.ts";
+import { build, rollOutArtifacts, type UpdateRequest } from "./install.ts";
 import { entriesOf, parseRollout } from "./rollout/rollout.ts";
 
 /** Each patch rollout replaces the file of the last, so that a timer does not fill the fleet's directory. */
 const ROLLOUT_FILE = `${PATCHES}.rollout`;
 
-/** Rolls out a new `patches` artifact. Resolves with the exit code. Rejects with `conflict` after a failed run, unless `--retry` is given. */
-export function patch(args: ParsedArguments): Promise<number> {
-  return rollOutArtifacts(args, {
+export interface PatchRequest extends UpdateRequest {
+  readonly isRetry: boolean;
+}
+
+/** Rolls out a new `patches` artifact. Rejects with `conflict` after a failed run, unless this is a retry. */
+export function patch(request: PatchRequest): Promise<Output> {
+  return rollOutArtifacts(request, {
     artifacts: (directory) =>
-      build(args, [{ description: describePatches(new Date()), files: [] }], directory),
+      build(request.artifactKeyFile, [{ description: describePatches(new Date()), files: [] }], directory),
     file: ROLLOUT_FILE,
-    ...(!args.has("retry") && { assertReady: assertLastPassed }),
+    ...(!request.isRetry && { assertReady: assertLastPassed }),
   });
 }
 

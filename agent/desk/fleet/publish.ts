@@ -1,12 +1,5 @@
 import { isUtf8 } from "node:buffer";
-import {
-  EXIT_CODE,
-  type ParsedArguments,
-  parseCommaList,
-  printNote,
-  printResult,
-  UsageError,
-} from "../../cli/command.ts";
+import { EXIT_CODE, type Output, printNote, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
@@ -20,17 +13,15 @@ import { type FleetDocument, sealValue, signDocument } from "../../protocol/docu
 import { formatVersion } from "../../protocol/documents/format-version.ts";
 import { parseTrustedKey } from "../../protocol/keys/signature.ts";
 import { connectToBroker } from "../../protocol/link/broker-stream.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import { type Fleet, knownFleet, knownSites, toText, writeFleet } from "../../server/fleet/fleet-file.ts";
-import { publicPem, readConnectionOptions, withBroker } from "../../server/fleet/with-broker.ts";
 import {
-  DOCUMENT_FILE,
-  formatYaml,
-  parseDocument,
-  recordVersion,
-  UNPUBLISHED,
-} from "./directory/document-file.ts";
+  type Connection,
+  publicPem,
+  readConnectionOptions,
+  withBroker,
+} from "../../server/fleet/with-broker.ts";
+import { formatYaml, parseDocument, recordVersion, UNPUBLISHED } from "./directory/document-file.ts";
 import { refreshEditorSchema } from "./directory/editor-schema.ts";
 import { publishRevocations } from "./grants.ts";
 import { describeChanges, planChange } from "./rollout/plan-change.ts";
@@ -44,13 +35,41 @@ import {
   withoutRollout,
 } from "./rollout/rollout.ts";
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./rollout/site-progress.ts";
-import { assertAcceptable, isImplausible, nextVersion, readSigners } from "./signers.ts";
+import { assertAcceptable, isImplausible, nextVersion, readSigners, type SignerFiles } from "./signers.ts";
 
 const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
 
-export async function get(args: ParsedArguments): Promise<void> {
-  const site = args.operand;
-  const published = (await withBroker(parseConnection(args), (broker) => broker.documents([site]))).get(site);
+export interface SiteRequest {
+  readonly connection: Connection;
+  /** Empty for the whole fleet. */
+  readonly site: string;
+}
+
+export interface DocumentRequest {
+  readonly connection: Connection;
+  /** The document's file. */
+  readonly path: string;
+}
+
+export interface PublishRequest extends DocumentRequest, SignerFiles {
+  /** True to publish even if the file is not based on the published version. */
+  readonly overwrites: boolean;
+  /** The reports of these sites are ignored. */
+  readonly skipped: readonly string[];
+}
+
+/** How the steps of a rollout are cut and signed. */
+export interface StepsRequest extends SignerFiles {
+  readonly pilots: readonly string[];
+  /** The percentages of sites that follow the pilots. */
+  readonly shares: readonly number[];
+  readonly skipped: readonly string[];
+}
+
+export interface PrepareRequest extends DocumentRequest, StepsRequest {}
+
+export async function get({ connection, site }: SiteRequest): Promise<Output> {
+  const published = (await withBroker(connection, (broker) => broker.documents([site]))).get(site);
   if (published === undefined)
     throw new TrivetError("not-found", "No document has been published with the fleet's current key.");
   // The output is the base of the next edit, which must not make the rules for the pilots permanent.
@@ -59,37 +78,31 @@ export async function get(args: ParsedArguments): Promise<void> {
     printNote(
       `The rollout ${published.rollout.file} is unfinished. This document omits its changes, so publishing it reverts them.`,
     );
-  printResult(args, content, formatYaml(content).trimEnd());
+  return { result: content, text: formatYaml(content).trimEnd() };
 }
 
-export async function plan(args: ParsedArguments): Promise<void> {
-  const { changes, shown } = await withBroker(parseConnection(args), (broker) =>
-    compare(args.operand || DOCUMENT_FILE, broker),
-  );
-  printResult(args, changes, shown);
+export async function plan({ connection, path }: DocumentRequest): Promise<Output> {
+  const { changes, shown } = await withBroker(connection, (broker) => compare(path, broker));
+  return { result: changes, text: shown };
 }
 
-/** Publishes the document in a file. Resolves with exit code 3 if a site has already refused the new document or failed to apply it. */
-export async function publish(args: ParsedArguments): Promise<number> {
-  const path = args.operand || DOCUMENT_FILE;
+/** Publishes the document in a file. The exit code is 3 if a site has already refused the new document or failed to apply it. */
+export async function publish(request: PublishRequest): Promise<Output> {
+  const { connection, path, skipped } = request;
   await refreshEditorSchema();
-  return withBroker(parseConnection(args), async (broker, fleet) => {
+  return withBroker(connection, async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker);
-    const signers = readSigners(
-      { keyFile: args.text("key"), newKeyFile: args.text("new-key") },
-      fleet,
-      wanted,
-    );
+    const signers = readSigners(request, fleet, wanted);
     const { key, newKey, isRotation } = signers;
     const version = nextVersion(wanted.version, before?.version ?? 0, isRotation);
     const isStolenKeyVersion = isRotation && isImplausible(before?.version ?? 0);
-    if (!args.has("replace") && !isStolenKeyVersion) assertBased(path, wanted, before);
+    if (!request.overwrites && !isStolenKeyVersion) assertBased(path, wanted, before);
     const keys = newKey === null ? {} : { keys: [publicPem(newKey)] };
     // A new fleet key must not vouch for what a thief has published with the old one.
     const base = isRotation ? withSuccessions(wanted, fleet, null) : wanted;
     const content = { ...base, version, ...(wanted.site === undefined && keys) };
     const bytes = signDocument(content, newKey === null ? [key] : [key, newKey]);
-    assertAcceptable(content, signers, await pollSites(broker, wanted, args));
+    assertAcceptable(content, signers, await pollSites(broker, wanted, skipped));
     await broker.publish(wanted.site ?? "", bytes);
     // Append the new key to `fleet.json`. Later commands, and sites that are enrolled later, trust only the last key in that list.
     if (newKey !== null && isRotation)
@@ -98,27 +111,29 @@ export async function publish(args: ParsedArguments): Promise<number> {
     await recordVersion(path, text, version);
     // The list must be signed with the current key, and the broker may have lost it.
     if (wanted.site === undefined) await publishRevocations(broker, newKey ?? key);
-    const trust = await followAuthorities(wanted, args);
+    const trust = await followAuthorities(wanted, connection);
     const done = `Published version ${formatVersion(version)}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
     const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);
-    const sites = (await pollSites(broker, wanted, args)).map(([site, polled]) =>
+    const sites = (await pollSites(broker, wanted, skipped)).map(([site, polled]) =>
       progressOf(site, polled, sent),
     );
     const summary = `${shown}\n${done}\nSites so far: ${describeProgress(sites)}`;
-    printResult(args, { version, changes, sites }, summary);
-    return sitesAt(sites, "failed").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+    return {
+      result: { version, changes, sites },
+      text: summary,
+      exitCode: sitesAt(sites, "failed").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done,
+    };
   });
 }
 
-/** Encrypts a secret from stdin for one site, and prints the value to put into a document's `apps`. */
-export async function seal(args: ParsedArguments): Promise<void> {
-  const site = args.operand;
+/** Encrypts a secret from stdin for one site. The output is the value to put into a document's `apps`. */
+export async function seal(site: string): Promise<Output> {
   const { fleet, sites } = knownFleet();
   const key = sites[site]?.key;
   if (key === undefined) throw new UsageError(`fleet.json has no site ${JSON.stringify(site)}`);
   const text = await readSecret(`trivet fleet seal ${site}`);
   const value = sealValue(text, { fleet, site, identity: parseTrustedKey(key, "fleet.json") });
-  printResult(args, value, `{ sealed: ${value.sealed} }`);
+  return { result: value, text: `{ sealed: ${value.sealed} }` };
 }
 
 /** Kubernetes' limit for a Secret. */
@@ -136,10 +151,9 @@ export async function readSecret(command: string): Promise<string> {
 }
 
 /** Signs a rollout's steps and writes them to `PATH.rollout`, so that `trivet rollout run` can publish them without the key. */
-export async function prepare(args: ParsedArguments): Promise<void> {
-  const path = args.operand || DOCUMENT_FILE;
-  const shares = parseShares(args);
-  return withBroker(parseConnection(args), async (broker) => {
+export async function prepare(request: PrepareRequest): Promise<Output> {
+  const { connection, path } = request;
+  return withBroker(connection, async (broker) => {
     const { text, wanted, before, shown } = await compare(path, broker);
     if (before === null || wanted.site !== undefined)
       throw new UsageError(
@@ -148,39 +162,35 @@ export async function prepare(args: ParsedArguments): Promise<void> {
     const file = `${path}.rollout`;
     assertFinished(before);
     assertBased(path, wanted, before);
-    const { rollout, summary } = await writeRollout(file, { before, after: wanted, shares }, broker, args);
+    const { rollout, summary } = await writeRollout(file, { before, after: wanted }, broker, request);
     await recordVersion(path, text, lastStepOf(rollout).version);
-    printResult(
-      args,
-      { file },
-      `${shown}\n${summary}\nTo start, run trivet rollout run ${file}, here or on a machine without the key.`,
-    );
+    return {
+      result: { file },
+      text: `${shown}\n${summary}\nTo start, run trivet rollout run ${file}, here or on a machine without the key.`,
+    };
   });
-}
-
-export function parseShares(args: ParsedArguments): readonly number[] {
-  const shares = (args.text("steps") ?? "10,50").split(",").map(Number);
-  if (shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100)) return shares;
-  throw new UsageError("--steps must be increasing percentages, such as 1,10,50");
 }
 
 /** Signs a rollout and writes it to `file`. Resolves with the rollout and a summary for the operator. */
 export async function writeRollout(
   file: string,
-  change: Pick<RolloutOptions, "before" | "after" | "shares">,
+  change: Pick<RolloutOptions, "before" | "after">,
   broker: FleetBroker,
-  args: ParsedArguments,
+  request: StepsRequest,
 ): Promise<{ readonly rollout: Rollout; readonly summary: string }> {
   const { before, after } = change;
-  const signers = readSigners(
-    { keyFile: args.text("key"), newKeyFile: args.text("new-key") },
-    broker.fleet,
-    after,
-  );
+  const signers = readSigners(request, broker.fleet, after);
   const version = nextVersion(after.version, before.version, false);
-  assertAcceptable({ version }, signers, await pollSites(broker, after, args));
-  const pilots = knownSites(broker.fleet, parseCommaList(args, "pilots"));
-  const rollout = prepareRollout({ ...change, file, pilots, key: signers.key, version });
+  assertAcceptable({ version }, signers, await pollSites(broker, after, request.skipped));
+  const pilots = knownSites(broker.fleet, request.pilots);
+  const rollout = prepareRollout({
+    ...change,
+    file,
+    pilots,
+    shares: request.shares,
+    key: signers.key,
+    version,
+  });
   await replaceFileAt(file, toText(rollout));
   const warnings = Object.keys(rollout.software)
     .filter((name) => entriesOf(before, name).length === 0)
@@ -193,10 +203,10 @@ export async function writeRollout(
   return { rollout, summary: [...warnings, `Wrote ${file} with these signed steps: ${steps}.`].join("\n") };
 }
 
-/** Polls the sites to which a document applies, and returns their reports. The sites in `--skip` are left out. */
-async function pollSites(broker: FleetBroker, { site }: FleetDocument, args: ParsedArguments) {
-  const skipped = knownSites(broker.fleet, parseCommaList(args, "skip"));
-  return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
+/** Polls the sites to which a document applies, and returns their reports. The `skipped` sites are left out. */
+async function pollSites(broker: FleetBroker, { site }: FleetDocument, skipped: readonly string[]) {
+  const ignored = knownSites(broker.fleet, skipped);
+  return [...(await broker.reports({ only: site }))].filter(([each]) => !ignored.includes(each));
 }
 
 /** Reads the document in a file and compares it with the published documents. */
@@ -272,14 +282,12 @@ function assertBased(path: string, { version, site }: FleetDocument, before: Fle
  * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them. Tests the
  * certificates first by connecting to the broker, as a site does. Resolves with a message for the operator, or "".
  */
-async function followAuthorities(document: FleetDocument, args: ParsedArguments): Promise<string> {
+async function followAuthorities(document: FleetDocument, connection: Connection): Promise<string> {
   const fleet = knownFleet();
   const { url, authorities = fleet.authorities } = desiredBroker({ fleet: document, site: null }) ?? {};
   if (document.site !== undefined || url !== fleet.broker || authorities === fleet.authorities) return "";
   try {
-    (
-      await connectToBroker({ broker: url, authorities, ...readConnectionOptions(parseConnection(args)) })
-    ).destroy();
+    (await connectToBroker({ broker: url, authorities, ...readConnectionOptions(connection) })).destroy();
   } catch (error) {
     return `\nThe new CA certificates do not work with the broker yet: ${messageOf(error)}.\nfleet.json keeps the old ones. Once the broker has its new certificate, publish again with --broker-ca FILE.`;
   }

@@ -1,14 +1,6 @@
 import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import {
-  EXIT_CODE,
-  type ParsedArguments,
-  parseCommaList,
-  printNote,
-  printResult,
-  UsageError,
-} from "../../../cli/command.ts";
-import { durationFlag } from "../../../cli/duration-flag.ts";
+import { EXIT_CODE, type Output, printNote, UsageError } from "../../../cli/command.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
 import { formatClock, showStatus, showWhile } from "../../../cli/transfer.ts";
 import { describeTime } from "../../../core/placement/plan/explain.ts";
@@ -17,10 +9,9 @@ import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { ruleMatches } from "../../../protocol/documents/desired-state.ts";
 import { formatVersion } from "../../../protocol/documents/format-version.ts";
-import { parseConnection } from "../../../server/fleet/connection-flags.ts";
 import { describeSites } from "../../../server/fleet/describe-sites.ts";
 import { knownFleet, knownSites } from "../../../server/fleet/fleet-file.ts";
-import { withBroker, withBrokerAs } from "../../../server/fleet/with-broker.ts";
+import { type Connection, withBroker, withBrokerAs } from "../../../server/fleet/with-broker.ts";
 import { bytesOf, parseRollout, type Rollout, type RolloutStep } from "./rollout.ts";
 import { describeProgress, type SiteProgress, sitesAt } from "./site-progress.ts";
 import { fleetSubject, type SiteView, type Subject } from "./subject.ts";
@@ -325,30 +316,24 @@ const RETRIES_MAX = 360;
 /** A run ends when the broker has failed this often to confirm a step. Once is not enough, since one of its nodes may have died just then. */
 const PUBLISH_ATTEMPTS = 3;
 
-export const SOAK = durationFlag({
-  name: "soak",
-  doc: "the minimum time that each step runs",
-  default: "1h",
-  minMs: 0,
-});
-export const DEADLINE = durationFlag({
-  name: "deadline",
-  doc: "count a site as failed if it is unresponsive or still applying after this long",
-  default: "15m",
-});
+export interface RunRequest {
+  readonly connection: Connection;
+  /** The rollout's file. */
+  readonly path: string;
+  readonly limits: RunLimits;
+}
 
 /**
- * Runs the rollout in `path`, and resolves with the exit code: 0 for success, or 1 if the rollout was undone. The code is 3 if a site is
+ * Runs the rollout in `path`. The exit code is 0 for success, or 1 if the rollout was undone. The code is 3 if a site is
  * incomplete, waiting or excluded, or if some sites have failed but no more than `--stop-at` allows.
  */
-export async function rollOut(args: ParsedArguments, path = args.operand): Promise<number> {
-  const run = loadRun(path, args);
+export async function rollOut({ connection, path, limits }: RunRequest): Promise<Output> {
+  const run = loadRun(path, limits);
   return reconnecting((onConnected) =>
-    withBrokerAs("rollout", parseConnection(args), async (broker) => {
+    withBrokerAs("rollout", connection, async (broker) => {
       onConnected();
       const outcome = await run.run(fleetSubject(broker, run.rollout));
-      printResult(args, outcome, describeOutcome(outcome));
-      return exitCodeOf(outcome);
+      return { result: outcome, text: describeOutcome(outcome), exitCode: exitCodeOf(outcome) };
     }),
   );
 }
@@ -387,28 +372,27 @@ export function describeOutcome({ isUndone, sites }: Outcome): string {
   return `All sites are updated${overriding && `, but local settings override the document at ${overriding}`}.`;
 }
 
-/** Reverts a running or finished rollout. Without an operand, uses the only rollout file in the working directory. */
-export async function undo(args: ParsedArguments): Promise<number> {
-  const [only, ...others] = args.operand
-    ? [args.operand]
-    : readdirSync(".").filter((name) => name.endsWith(".rollout"));
+/** Reverts a running or finished rollout. If `path` is empty, uses the only rollout file in the working directory. */
+export async function undo({ connection, path, limits }: RunRequest): Promise<Output> {
+  const [only, ...others] = path ? [path] : readdirSync(".").filter((name) => name.endsWith(".rollout"));
   if (only === undefined || others.length > 0)
     throw new UsageError(
       "Specify the rollout: trivet rollout undo FILE.rollout. To revert trivet fleet publish, publish the previous file with --replace",
     );
-  const run = loadRun(only, args);
-  return withBroker(parseConnection(args), async (broker) => {
+  const run = loadRun(only, limits);
+  return withBroker(connection, async (broker) => {
     const { isUndone, sites } = await run.undo(fleetSubject(broker, run.rollout));
     const text = `Restored the previous document on the broker: ${describeProgress(sites)}`;
-    printResult(args, { isUndone, sites }, text);
-    if (sitesAt(sites, "failed", "applying").length > 0) return EXIT_CODE.failed;
-    return sitesAt(sites, "incomplete", "updating", "waiting").length > 0
-      ? EXIT_CODE.degraded
-      : EXIT_CODE.done;
+    return { result: { isUndone, sites }, text, exitCode: exitCodeOfUndo(sites) };
   });
 }
 
-function loadRun(path: string, args: ParsedArguments): RolloutRun {
+function exitCodeOfUndo(sites: readonly SiteProgress[]): number {
+  if (sitesAt(sites, "failed", "applying").length > 0) return EXIT_CODE.failed;
+  return sitesAt(sites, "incomplete", "updating", "waiting").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+}
+
+function loadRun(path: string, limits: RunLimits): RolloutRun {
   const rollout = parseRollout(readTextFile(path));
   if (rollout === null)
     throw new UsageError(`${path} is not a rollout file. Create one with trivet rollout create`);
@@ -416,18 +400,9 @@ function loadRun(path: string, args: ParsedArguments): RolloutRun {
   if (rollout.fleet !== fleet.fleet)
     throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is for ${fleet.fleet}`);
   return new RolloutRun({
-    ...parseRunLimits(args),
-    skipped: knownSites(fleet, parseCommaList(args, "skip")),
+    ...limits,
+    skipped: knownSites(fleet, limits.skipped),
     rollout,
     statePath: `${path}.sites`,
   });
-}
-
-/** Throws a `UsageError` if a flag is invalid. */
-export function parseRunLimits(args: ParsedArguments): RunLimits {
-  const soakMs = SOAK.readMs(args);
-  const deadlineMs = DEADLINE.readMs(args);
-  const stopAt = Number(args.text("stop-at") ?? "2");
-  if (!(stopAt >= 0 && stopAt <= 100)) throw new UsageError("--stop-at must be a percentage from 0 to 100");
-  return { soakMs, deadlineMs, stopAt, skipped: parseCommaList(args, "skip") };
 }
