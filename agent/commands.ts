@@ -29,15 +29,14 @@ import { completionCommand, type HelpSection } from "./cli/help-text.ts";
 import { appCommand } from "./desk/commands/app.ts";
 import { withDeskCommands } from "./desk/commands/backup.ts";
 import { cardCommand } from "./desk/commands/card.ts";
+import { createDeviceToken } from "./desk/commands/device-token.ts";
 import { fleetCommand } from "./desk/commands/fleet.ts";
 import { grantCommand } from "./desk/commands/grant.ts";
 import { rolloutCommand } from "./desk/commands/rollout.ts";
 import { siteCommand } from "./desk/commands/site.ts";
 import { tableCommand } from "./desk/commands/table.ts";
 import { updateCommand } from "./desk/commands/update.ts";
-import { createDeviceToken } from "./desk/fleet/device-token.ts";
 import { VERSION } from "./platform/version.ts";
-import { exclusively } from "./server/fleet/fleet-file.ts";
 
 const versionCommand: Command = {
   name: "version",
@@ -94,7 +93,7 @@ export const SECTIONS: readonly HelpSection[] = [
   },
   {
     title: "Security",
-    commands: [keyCommand, tokenCommand((args) => exclusively(() => createDeviceToken(args))), grantCommand],
+    commands: [keyCommand, tokenCommand(createDeviceToken), grantCommand],
   },
   {
     title: "Run by systemd and hooks",

@@ -1,3 +1,4 @@
+import { isIP } from "node:net";
 import {
   type CommandGroup,
   type FlagSpec,
@@ -6,6 +7,11 @@ import {
   parseCommaList,
   UsageError,
 } from "../../cli/command.ts";
+import { printResults } from "../../cli/doctor/doctor.ts";
+import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.ts";
+import { formatUrl } from "../../platform/listen.ts";
+import { withoutBrackets } from "../../platform/text/text.ts";
+import { parseBrokerUrl } from "../../protocol/link/broker-url.ts";
 import { collect, MESSAGE_DAYS_FLAG, QUOTA_FLAG } from "../../server/collector/collect.ts";
 import { QUERY_FLAGS, query } from "../../server/collector/query.ts";
 import { INSTALL_FLAG, installService } from "../../server/collector/service.ts";
@@ -17,14 +23,14 @@ import {
   parseConnection,
   REGISTRY_LOGIN_FLAG,
 } from "../../server/fleet/connection-flags.ts";
-import { exclusively } from "../../server/fleet/fleet-file.ts";
 import { COLLECTOR_KEY } from "../../server/fleet/secret-files.ts";
+import { parseSiteBroker, readBrokerCa } from "../../server/fleet/with-broker.ts";
 import { type PruneRequest, prune } from "../apps/prune.ts";
 import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
 import { DOCUMENT_FILE } from "../fleet/directory/document-file.ts";
 import { FLEET_KEY, GRANT_KEY } from "../fleet/directory/secrets.ts";
-import { BROKER_NODE, doctor } from "../fleet/doctor.ts";
-import { INIT_FLAGS, init } from "../fleet/init.ts";
+import { checkBroker, type DoctorRequest } from "../fleet/doctor.ts";
+import { type InitRequest, init, type OwnServers } from "../fleet/init.ts";
 import {
   type DocumentRequest,
   get,
@@ -34,10 +40,11 @@ import {
   type SiteRequest,
   seal,
 } from "../fleet/publish.ts";
-import { showSites } from "../fleet/show-sites.ts";
+import { parseRegistry } from "../fleet/registry.ts";
+import { type FleetStatusRequest, showSites } from "../fleet/show-sites.ts";
 import { upgrade } from "../fleet/upgrade/upgrade.ts";
 import { REPLACEABLE_KEYS, type RekeyRequest, rekeyFleet } from "../rekey.ts";
-import { exclusiveHandler, handler } from "./handler.ts";
+import { exclusiveHandler, handler, printOutput } from "./handler.ts";
 
 import { SKIP } from "./rollout.ts";
 
@@ -47,6 +54,41 @@ const KEEP_FLAG: FlagSpec = {
   name: "keep",
   placeholder: "N",
   doc: `how many releases of each app to keep, and how many artifacts, beside those in use (default ${KEEP})`,
+};
+
+/** The flags for an operator who already has servers. */
+const OWN_SERVER_FLAGS: readonly FlagSpec[] = [
+  { name: "broker", placeholder: "MQTT-URL", doc: "instead of --host: an MQTT broker that you already run" },
+  {
+    name: "broker-ca",
+    placeholder: "FILE",
+    doc: "the CA that signs that broker's certificate (PEM; default: the public CAs)",
+  },
+  {
+    name: "registry",
+    placeholder: "URL",
+    doc: "with --broker: an OCI registry for the apps; put the sites' read-only USER:PASSWORD@ before the host",
+  },
+  {
+    name: "updates",
+    placeholder: "URL",
+    doc: "with --broker: the directory on your web server from which the sites download packages",
+  },
+];
+
+const INIT_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "host",
+    placeholder: "HOST",
+    doc: "the DNS name or IP address of the machine that will run the broker and the registry",
+  },
+  ...OWN_SERVER_FLAGS,
+];
+
+const BROKER_NODE: FlagSpec = {
+  name: "node",
+  placeholder: "MQTT-URL",
+  doc: "the address of one node of a broker cluster; repeat it for each node",
 };
 
 export const fleetCommand: CommandGroup = {
@@ -63,14 +105,14 @@ export const fleetCommand: CommandGroup = {
           "also writes server/, which runs Mosquitto and nginx on that machine",
         "trivet fleet init shop --broker mqtts://mqtt.example:8883": "uses a broker that you already run",
       },
-      run: (args) => exclusively(() => init(args)),
+      run: exclusiveHandler(parseInit, init),
     },
     {
       name: "upgrade",
       summary: "bring this directory and its server/ up to date, after you have installed a new release",
       flags: [GRANT_KEY, JSON_FLAG],
       examples: { "trivet fleet upgrade": "keeps the passwords, the CA and your edits" },
-      run: (args) => exclusively(() => upgrade(args)),
+      run: exclusiveHandler((args) => args.text(GRANT_KEY.name), upgrade),
     },
     {
       name: "status",
@@ -85,7 +127,7 @@ export const fleetCommand: CommandGroup = {
           "lists the worst site first; exits with 3 if a site has a problem, or 4 if one refuses writes",
         "trivet fleet status 0421": "lists all problems of site 0421",
       },
-      run: showSites,
+      run: (args) => showSites(parseStatus(args), (output) => printOutput(args, output)),
     },
     {
       name: "doctor",
@@ -96,7 +138,7 @@ export const fleetCommand: CommandGroup = {
         "trivet fleet doctor": "exits with 3 if there is a problem",
         "trivet fleet doctor 0421": "also checks the rights of site 0421, if it is offline",
       },
-      run: doctor,
+      run: async (args) => printResults(args, await checkBroker(parseDoctor(args))),
     },
     {
       name: "get",
@@ -217,6 +259,59 @@ export const fleetCommand: CommandGroup = {
     },
   ],
 };
+
+function parseInit(args: ParsedArguments): InitRequest {
+  const name = args.operand;
+  if (plainName.parse(name) === undefined)
+    throw new UsageError(`${JSON.stringify(name)} is not a valid name for a fleet: ${plainName.allowed}`);
+  const host = args.text("host");
+  return { name, where: host === undefined ? parseOwnServers(args) : parseHost(host, args) };
+}
+
+function parseOwnServers(args: ParsedArguments): OwnServers {
+  const broker = args.text("broker");
+  const updates = args.text("updates") ?? null;
+  const registryUrl = args.text("registry");
+  if (broker === undefined)
+    throw new UsageError("Pass the name of your server with --host, or an existing broker with --broker");
+  if (updates !== null && !isWebUrl(updates))
+    throw new UsageError("--updates must be an http:// or https:// URL");
+  const { registry = null, login = null } = registryUrl === undefined ? {} : parseRegistry(registryUrl);
+  const connection = parseConnection(args);
+  return {
+    servers: {
+      broker: parseSiteBroker(broker, connection),
+      authorities: readBrokerCa(connection),
+      registry,
+      updates,
+    },
+    registryLogin: login,
+  };
+}
+
+function parseHost(host: string, args: ParsedArguments): string {
+  const conflict = OWN_SERVER_FLAGS.find(({ name }) => args.has(name));
+  if (conflict)
+    throw new UsageError(`--host creates a new server, so it cannot be used with --${conflict.name}`);
+  if (!(isIP(host) !== 0 || isHostName(host)) || !URL.canParse(formatUrl("https", host, 443)))
+    throw new UsageError("--host must be a DNS name or an IP address, without a scheme or a port");
+  // Sites spell the host as URLs do.
+  return withoutBrackets(new URL(formatUrl("https", host, 443)).hostname);
+}
+
+function parseStatus(args: ParsedArguments): FleetStatusRequest {
+  return { ...parseSite(args), showsOnlyBehind: args.has("behind") };
+}
+
+function parseDoctor(args: ParsedArguments): DoctorRequest {
+  return { ...parseSite(args), nodes: args.list(BROKER_NODE.name).map(parseNode) };
+}
+
+function parseNode(url: string): string {
+  const found = parseBrokerUrl(url);
+  if (found?.login === null) return found.broker;
+  throw new UsageError("--node must be an MQTT URL without a login, such as mqtts://nats-1.example:8883");
+}
 
 function parseSite(args: ParsedArguments): SiteRequest {
   return { connection: parseConnection(args), site: args.operand };

@@ -1,22 +1,29 @@
-import { type ParsedArguments, parseChoice, printNote, printResult, UsageError } from "../../cli/command.ts";
-import { readDeviceFlags } from "../../cli/device-flags.ts";
+import { type Output, printNote, UsageError } from "../../cli/command.ts";
 import { hashAccessToken, newAccessToken, parseTokenName } from "../../core/security/access-tokens.ts";
-import { DEVICE_ROLES } from "../../protocol/documents/fleet-document.ts";
-import { DOCUMENT_FILE, editDocument } from "./directory/document-file.ts";
+import type { DEVICE_ROLES } from "../../protocol/documents/fleet-document.ts";
+import { editDocument } from "./directory/document-file.ts";
 
-/** Creates a token for MQTT devices, writes its hash into a document file, and prints the token. With a password, there is no token. */
-export async function createDeviceToken(args: ParsedArguments): Promise<void> {
-  const name = args.operand;
-  const path = args.text("document") ?? DOCUMENT_FILE;
+export interface DeviceTokenRequest {
+  readonly name: string;
+  /** The document's file. */
+  readonly path: string;
+  readonly role: (typeof DEVICE_ROLES)[number];
+  readonly topics: readonly string[];
+  readonly share?: number;
+  readonly passwordHash?: string;
+}
+
+/** Creates a token for MQTT devices, and writes its hash into a document file. The output is the token. With a password, there is none. */
+export async function addDeviceToken(request: DeviceTokenRequest): Promise<Output> {
+  const { name, path, role, topics, share, passwordHash } = request;
   const token = newAccessToken(name);
   if (parseTokenName(token) !== name)
     throw new UsageError("The token's name must be 1 to 63 letters, digits, dots, dashes or underscores");
-  const { passwordHash, ...share } = await readDeviceFlags(args);
   const entry = {
     hash: passwordHash ?? hashAccessToken(token),
-    role: parseChoice(args, "role", DEVICE_ROLES) ?? "reader",
-    topics: (args.text("topics") ?? "").split(","),
-    ...share,
+    role,
+    topics,
+    ...(share !== undefined && { share }),
   };
   await editDocument(path, (document) => {
     if (document.tokens && Object.hasOwn(document.tokens, name))
@@ -26,7 +33,7 @@ export async function createDeviceToken(args: ParsedArguments): Promise<void> {
     return { ...document, tokens: { ...document.tokens, [name]: entry } };
   });
   const added = `Added ${name} to ${path}. It works once you have published that file.`;
-  if (passwordHash !== undefined) return printResult(args, { name }, added);
+  if (passwordHash !== undefined) return { result: { name }, text: added };
   printNote(added);
-  printResult(args, { name, token }, token);
+  return { result: { name, token }, text: token };
 }

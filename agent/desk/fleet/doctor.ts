@@ -1,10 +1,8 @@
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import type { IClientOptions } from "mqtt";
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import type { CheckResult } from "../../cli/doctor/checks.ts";
 import { isProblem, type Outcome, ok, problemsOr, skipped } from "../../cli/doctor/diagnose.ts";
-import { printResults } from "../../cli/doctor/doctor.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { createProblem, type Problem } from "../../core/status/problems.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
@@ -12,22 +10,15 @@ import { parseEnrolment } from "../../protocol/documents/enrolment.ts";
 import { DOCUMENT_BYTES_MAX } from "../../protocol/documents/fleet-document.ts";
 import { formatVersion } from "../../protocol/documents/format-version.ts";
 import type { BrokerAccess } from "../../protocol/link/broker-stream.ts";
-import { parseBrokerUrl } from "../../protocol/link/broker-url.ts";
 import { PRIVATE_BYTES_MAX } from "../../protocol/link/private-message.ts";
 import { fleetTopics, SITE_READS } from "../../protocol/link/topics.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { type Fleet, knownFleet, knownSite } from "../../server/fleet/fleet-file.ts";
 import { Published } from "../../server/fleet/published.ts";
 import { passwordPath } from "../../server/fleet/secret-files.ts";
 import { findOfficeLogin, resolveBroker } from "../../server/fleet/with-broker.ts";
 import { Probe, SILENCE_MS } from "./broker/probe.ts";
 import { sitePaths } from "./directory/secrets.ts";
-
-export const BROKER_NODE: FlagSpec = {
-  name: "node",
-  placeholder: "MQTT-URL",
-  doc: "the address of one node of a broker cluster; repeat it for each node",
-};
+import type { SiteRequest } from "./publish.ts";
 
 /** Without `--node`, this many new connections are tried, which a load balancer spreads over the nodes. */
 const CONNECTIONS = 3;
@@ -35,26 +26,24 @@ const SITE_WRITES = ["online", "status", "data", "tunnelOut"] as const;
 const NONCE_BYTES = 16;
 const ACL_ADVICE = 'See "Restrict each site" in docs/fleet-server.md.';
 
-/** Checks the broker, and the rights of the site in the operand. Resolves with exit code 3 if there is a problem. */
-export async function doctor(args: ParsedArguments): Promise<number> {
+export interface DoctorRequest extends SiteRequest {
+  /** The URLs of the nodes of a broker cluster. */
+  readonly nodes: readonly string[];
+}
+
+/** Checks the broker, and the rights of the site if the request names one. */
+export async function checkBroker(request: DoctorRequest): Promise<readonly CheckResult[]> {
   const fleet = knownFleet();
-  const site = args.operand ? knownSite(fleet, args.operand) : null;
-  const { access, login } = resolveBroker(fleet, () => findOfficeLogin("operator"), parseConnection(args));
-  const nodes = args.list(BROKER_NODE.name).map(parseNode);
+  const site = request.site ? knownSite(fleet, request.site) : null;
+  const { access, login } = resolveBroker(fleet, () => findOfficeLogin("operator"), request.connection);
   const checks = new BrokerChecks(fleet, access, {
     ...(login && { username: login.user, password: login.password }),
   });
-  return printResults(args, await checks.run(nodes, site));
+  return checks.run(request.nodes, site);
 }
 
 function problem(text: string): Problem {
   return createProblem("the-fleets-broker-fails-a-check", "broker", text);
-}
-
-function parseNode(url: string): string {
-  const found = parseBrokerUrl(url);
-  if (found?.login === null) return found.broker;
-  throw new UsageError("--node must be an MQTT URL without a login, such as mqtts://nats-1.example:8883");
 }
 
 /**

@@ -1,20 +1,10 @@
 import { type KeyObject, randomBytes } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
-import {
-  EXIT_CODE,
-  type FlagSpec,
-  type ParsedArguments,
-  parseChoice,
-  parseCommaList,
-  printResult,
-  UsageError,
-} from "../../cli/command.ts";
-import { durationFlag } from "../../cli/duration-flag.ts";
+import { EXIT_CODE, type Output, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { didYouMean } from "../../core/config/config-error.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
-import { plainName } from "../../core/config/setting-kind.ts";
-import { includesRole, ROLES } from "../../core/security/access-tokens.ts";
+import { includesRole } from "../../core/security/access-tokens.ts";
 import { publicKeyOf } from "../../platform/crypto/identity-key.ts";
 import { decryptWith, encryptFor } from "../../platform/crypto/wrapped-key.ts";
 import { json, nullable, object, text } from "../../platform/encoding/codec.ts";
@@ -40,7 +30,6 @@ import {
   signGrant,
   signRevocations,
 } from "../../protocol/tunnel/grant.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import {
@@ -52,7 +41,7 @@ import {
   knownSites,
   writeFleet,
 } from "../../server/fleet/fleet-file.ts";
-import { withBroker } from "../../server/fleet/with-broker.ts";
+import { type Connection, withBroker } from "../../server/fleet/with-broker.ts";
 import { recordAtDesk } from "./directory/desk-log.ts";
 import { FLEET_KEY, GRANT_KEY, newPassword, OWN_GRANT, OWN_KEY } from "./directory/secrets.ts";
 import { assertServerPresent, COPY_SERVER, setPersonLogin } from "./directory/server.ts";
@@ -69,44 +58,35 @@ export const LOGIN_PURPOSE = ["broker password"] as const;
 /** The file that a person gets. It has no secret: `password`, the login for the fleet's own server, is encrypted for that person's key. */
 export const GRANT_FILE = json(object({ grant: text, password: nullable(text) }));
 
-const DAYS = durationFlag({
-  name: "days",
-  doc: "days until the grant expires",
-  default: "365",
-  bareUnit: "d",
-  minMs: UNIT_MS.s,
-  maxMs: 36_500 * UNIT_MS.d,
-});
+export interface GrantRequest {
+  readonly name: string;
+  /** Undefined for the key at this desk. */
+  readonly publicKeyFile: string | undefined;
+  readonly grantKeyFile: string | undefined;
+  /** If this or `sites` is undefined, it stays as in the person's last grant. */
+  readonly role: Grant["role"] | undefined;
+  /** Null for all sites. */
+  readonly sites: Grant["sites"] | undefined;
+  readonly lifeMs: number;
+}
 
-export const GRANT_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "key",
-    placeholder: "FILE",
-    doc: `the person's public key, from trivet key create --signing (default: your own key, ${OWN_KEY})`,
-  },
-  {
-    name: "role",
-    placeholder: ROLES.join("|"),
-    doc: "what the person may do (default: as before, or reader)",
-  },
-  {
-    name: "sites",
-    placeholder: "SITES",
-    doc: "the sites that the grant is for, comma-separated, or '*' for all, including later ones (default: as before, or all)",
-  },
-  DAYS,
-  GRANT_KEY,
-];
+export interface RevokeRequest {
+  readonly connection: Connection;
+  readonly name: string;
+  /** The fleet's key, unless that is the one in `secrets/`. */
+  readonly keyFile: string | undefined;
+  /** True to go ahead although the person has made access tokens. */
+  readonly cascades: boolean;
+}
 
 /** Signs a grant, and writes it to `NAME.grant`, or to `secrets/` if it is for the key at this desk. */
-export async function grant(args: ParsedArguments): Promise<void> {
+export async function grant(request: GrantRequest): Promise<Output> {
   const fleet = knownFleet();
-  const name = args.operand;
-  const keyPath = args.text("key") ?? OWN_KEY;
-  if (plainName.parse(name) === undefined)
-    throw new UsageError(`${JSON.stringify(name)} is not a valid name: ${plainName.allowed}`);
+  const { name, publicKeyFile } = request;
+  const isForOther = publicKeyFile !== undefined;
+  const keyPath = publicKeyFile ?? OWN_KEY;
   const key = parseTrustedKey(readTextFile(keyPath), keyPath);
-  const own = args.has("key") ? undefined : fleet.grants.findLast(({ keyId }) => keyId === idOfKey(key));
+  const own = isForOther ? undefined : fleet.grants.findLast(({ keyId }) => keyId === idOfKey(key));
   if (own !== undefined && own.name !== name)
     throw new UsageError(`${OWN_KEY} is the key of ${own.name}. Pass the public key of ${name} with --key`);
   if (fleet.grants.some((each) => each.name === name && each.keyId !== idOfKey(key) && isValid(each)))
@@ -115,23 +95,23 @@ export async function grant(args: ParsedArguments): Promise<void> {
     );
   // A renewal must not widen a grant by leaving out a flag.
   const before = fleet.grants.findLast((each) => each.name === name);
-  const sites = parseSites(args, fleet, before?.sites ?? null);
+  const sites = request.sites === undefined ? (before?.sites ?? null) : checkSites(fleet, request.sites);
   const terms = {
     name,
     sites,
-    role: parseChoice(args, "role", ROLES) ?? before?.role ?? "reader",
-    lifeMs: DAYS.readMs(args),
+    role: request.role ?? before?.role ?? "reader",
+    lifeMs: request.lifeMs,
   };
   // The sites would go on accepting the wider grant.
   if (fleet.grants.some((each) => each.name === name && isValid(each) && !covers(terms, each)))
     throw new UsageError(
       `${name} has a grant that allows more, and a new one does not replace it. Run trivet grant revoke ${name} first`,
     );
-  const file = args.has("key") ? `${name}.grant` : OWN_GRANT;
+  const file = isForOther ? `${name}.grant` : OWN_GRANT;
   const issued = await issueGrant(
     fleet,
     terms,
-    { key, grantKey: readGrantKey(args.text("grant-key"), fleet) },
+    { key, grantKey: readGrantKey(request.grantKeyFile, fleet) },
     file,
   );
   const isOutlasted = fleet.grants.some(
@@ -145,7 +125,7 @@ export async function grant(args: ParsedArguments): Promise<void> {
       await setPersonLogin(fleet.fleet, person, null);
   const lines = [
     `Wrote ${file}: ${name} is ${issued.role} at ${sites ? describeSites(sites) : "all sites"} until ${formatTime(issued.expiresMs)}.`,
-    ...(args.has("key")
+    ...(isForOther
       ? [`Send it and ${FLEET_FILE} to ${name}, who saves it as ${OWN_GRANT}. Neither file has a secret.`]
       : []),
     ...(isOutlasted
@@ -153,7 +133,7 @@ export async function grant(args: ParsedArguments): Promise<void> {
       : []),
     ...(fleet.hasServer ? [COPY_SERVER] : []),
   ];
-  printResult(args, { ...issued, file }, lines);
+  return { result: { ...issued, file }, text: lines };
 }
 
 /** True if `terms` allow all that `other` does. */
@@ -162,10 +142,9 @@ function covers({ role, sites }: Pick<Grant, "role" | "sites">, other: IssuedGra
   return sites === null || (other.sites !== null && new Set(sites).isSupersetOf(new Set(other.sites)));
 }
 
-function parseSites(args: ParsedArguments, fleet: Fleet, fallback: Grant["sites"]): Grant["sites"] {
-  if (!args.has("sites")) return fallback;
-  if (args.text("sites") === "*") return null;
-  const sites = knownSites(fleet, parseCommaList(args, "sites"));
+function checkSites(fleet: Fleet, wanted: Grant["sites"]): Grant["sites"] {
+  if (wanted === null) return null;
+  const sites = knownSites(fleet, wanted);
   if (sites.length > 0 && JSON.stringify(sites).length <= SITES_BYTES_MAX) return sites;
   throw new UsageError(
     "--sites must list at least one site, and at most a few thousand. For all sites, pass '*'",
@@ -245,22 +224,21 @@ export function listValidGrants({ fleet, grants }: Fleet, { keys, kept }: Trust)
   });
 }
 
-export async function listGrants(args: ParsedArguments): Promise<void> {
+export function listGrants(): Output {
   const { grants } = knownFleet();
   const rows = grants.map((each) => {
     const state = each.isRevoked ? "revoked" : isValid(each) ? (describeExpiry(each) ?? "valid") : "expired";
     return [each.name, each.role, each.sites?.join(",") ?? "all", formatTime(each.expiresMs), state];
   });
-  printResult(args, grants, drawTable(["NAME", "ROLE", "SITES", "EXPIRES", "STATE"], rows));
+  return { result: grants, text: drawTable(["NAME", "ROLE", "SITES", "EXPIRES", "STATE"], rows) };
 }
 
-/** Revokes a person's grants. Resolves with exit code 3 if a site has not confirmed that yet. */
-export async function revoke(args: ParsedArguments): Promise<number> {
+/** Revokes a person's grants. The exit code is 3 if a site has not confirmed that yet. */
+export async function revoke({ connection, name, keyFile, cascades }: RevokeRequest): Promise<Output> {
   const known = knownFleet();
-  const name = args.operand;
-  const key = FLEET_KEY.read(args.text(FLEET_KEY.name));
+  const key = FLEET_KEY.read(keyFile);
   if (idOfKey(key) !== keyIdsOf(known).at(-1))
-    throw new UsageError(`${args.text("key") ?? FLEET_KEY.defaultPath} is not the fleet's current key`);
+    throw new UsageError(`${keyFile ?? FLEET_KEY.defaultPath} is not the fleet's current key`);
   if (!known.grants.some((each) => each.name === name))
     throw new UsageError(
       `${FLEET_FILE} has no grant for ${name}${didYouMean(
@@ -270,14 +248,14 @@ export async function revoke(args: ParsedArguments): Promise<number> {
     );
   assertServerPresent(known);
   const revoked = known.grants.filter((each) => each.name === name);
-  if (!args.has("cascade")) await assertNoTokens(args, name, revoked);
+  if (!cascades) await assertNoTokens(connection, name, revoked);
   await recordAtDesk("grants revoked", { name, grants: revoked.map(({ id }) => id) });
   await writeFleet({
     ...known,
     grants: known.grants.map((each) => (each.name === name ? { ...each, isRevoked: true } : each)),
   });
   if (known.hasServer) await setPersonLogin(known.fleet, name, null);
-  const unconfirmed = await withBroker(parseConnection(args), async (broker) =>
+  const unconfirmed = await withBroker(connection, async (broker) =>
     findUnconfirmed(broker, await publishRevocations(broker, key, name)),
   ).catch((cause: unknown) => {
     if (!isTrivetError(cause)) throw cause;
@@ -295,13 +273,16 @@ export async function revoke(args: ParsedArguments): Promise<number> {
     ...(known.hasServer ? [COPY_SERVER] : []),
     ...(revoked.some(({ role }) => role === "admin") ? listLeftovers(name) : []),
   ];
-  printResult(args, { revoked: name, unconfirmed }, lines);
-  return unconfirmed.length === 0 ? EXIT_CODE.done : EXIT_CODE.degraded;
+  return {
+    result: { revoked: name, unconfirmed },
+    text: lines,
+    exitCode: unconfirmed.length === 0 ? EXIT_CODE.done : EXIT_CODE.degraded,
+  };
 }
 
 /** A person's tokens end with her grants, and tills may use them. A site that is offline counts with its last report. */
 async function assertNoTokens(
-  args: ParsedArguments,
+  connection: Connection,
   name: string,
   grants: readonly IssuedGrant[],
 ): Promise<void> {
@@ -309,13 +290,11 @@ async function assertNoTokens(
     grants.filter(({ role, isRevoked }) => role === "admin" && !isRevoked).map(({ id }) => id),
   );
   if (ids.size === 0) return;
-  const reports = await withBroker(parseConnection(args), (broker) => broker.reports()).catch(
-    (cause: unknown) => {
-      if (!isTrivetError(cause)) throw cause;
-      const advice = `Nothing was changed. To revoke ${name} without a check for tokens that tills may use, add --cascade.`;
-      throw new TrivetError(cause.code, `${cause.message}\n${advice}`, { cause });
-    },
-  );
+  const reports = await withBroker(connection, (broker) => broker.reports()).catch((cause: unknown) => {
+    if (!isTrivetError(cause)) throw cause;
+    const advice = `Nothing was changed. To revoke ${name} without a check for tokens that tills may use, add --cascade.`;
+    throw new TrivetError(cause.code, `${cause.message}\n${advice}`, { cause });
+  });
   const sites = [...reports]
     .filter(([, { report }]) => report?.tokenMakers?.some((id) => ids.has(id)))
     .map(([site]) => site);

@@ -1,16 +1,12 @@
 import { existsSync } from "node:fs";
 import { mkdir, rm, writeFile } from "node:fs/promises";
-import { isIP } from "node:net";
 import { join } from "node:path";
-import { type FlagSpec, type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { type Output, UsageError } from "../../cli/command.ts";
 import { writeSigningKey } from "../../cli/commands/key.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
-import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.ts";
+import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { formatUrl } from "../../platform/listen.ts";
-import { withoutBrackets } from "../../platform/text/text.ts";
 import { formatKeyLine } from "../../protocol/keys/signature.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { FLEET_FILE, type Fleet, writeFleet } from "../../server/fleet/fleet-file.ts";
 import {
   COLLECTOR_KEY,
@@ -19,7 +15,7 @@ import {
   REGISTRY_LOGIN_FILE,
   SECRETS,
 } from "../../server/fleet/secret-files.ts";
-import { parseSiteBroker, publicPem, readBrokerCa } from "../../server/fleet/with-broker.ts";
+import { publicPem } from "../../server/fleet/with-broker.ts";
 import { DESK_LOG } from "./directory/desk-log.ts";
 import { DOCUMENT_FILE, formatYaml } from "./directory/document-file.ts";
 import { SCHEMA_COMMENT, SCHEMA_FILE, writeEditorSchema } from "./directory/editor-schema.ts";
@@ -36,48 +32,25 @@ import {
 import { writeServer } from "./directory/server.ts";
 import { SERVER } from "./directory/server-templates.ts";
 import { issueGrant } from "./grants.ts";
-import { parseRegistry } from "./registry.ts";
-
-/** The flags for an operator who already has servers. */
-const OWN_SERVER_FLAGS: readonly FlagSpec[] = [
-  { name: "broker", placeholder: "MQTT-URL", doc: "instead of --host: an MQTT broker that you already run" },
-  {
-    name: "broker-ca",
-    placeholder: "FILE",
-    doc: "the CA that signs that broker's certificate (PEM; default: the public CAs)",
-  },
-  {
-    name: "registry",
-    placeholder: "URL",
-    doc: "with --broker: an OCI registry for the apps; put the sites' read-only USER:PASSWORD@ before the host",
-  },
-  {
-    name: "updates",
-    placeholder: "URL",
-    doc: "with --broker: the directory on your web server from which the sites download packages",
-  },
-];
-
-export const INIT_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "host",
-    placeholder: "HOST",
-    doc: "the DNS name or IP address of the machine that will run the broker and the registry",
-  },
-  ...OWN_SERVER_FLAGS,
-];
 
 /** The person who creates the fleet is an admin of all sites for this long. */
 const FIRST_GRANT_MS = 365 * UNIT_MS.d;
 
-type Servers = Pick<Fleet, "broker" | "authorities" | "registry" | "updates">;
+/** The servers of an operator who already has some. */
+export interface OwnServers {
+  readonly servers: Pick<Fleet, "broker" | "authorities" | "registry" | "updates">;
+  /** The `USER:PASSWORD` with which the sites download from the registry. */
+  readonly registryLogin: string | null;
+}
+
+export interface InitRequest {
+  readonly name: string;
+  /** A string is the host of a new server. */
+  readonly where: string | OwnServers;
+}
 
 /** Makes the working directory the directory of a new fleet. If it throws, it leaves nothing behind. */
-export async function init(args: ParsedArguments): Promise<void> {
-  const name = args.operand;
-  if (plainName.parse(name) === undefined)
-    throw new UsageError(`${JSON.stringify(name)} is not a valid name for a fleet: ${plainName.allowed}`);
-  const where = parseServerFlags(args);
+export async function init({ name, where }: InitRequest): Promise<Output> {
   const hasServer = typeof where === "string";
   const directories = hasServer ? [SECRETS, SERVER] : [SECRETS];
   if (existsSync(FLEET_FILE))
@@ -100,12 +73,12 @@ export async function init(args: ParsedArguments): Promise<void> {
     const firstArtifactKey = publicPem(await writeSigningKey(artifactKeyFlag().defaultPath));
     await writeSigningKey(SEALING_KEY);
     await rm(`${SEALING_KEY}.pem`);
-    const login = args.has("registry") && parseRegistry(args.text("registry") ?? "").login;
+    const login = hasServer ? null : where.registryLogin;
     if (login) await replaceFileAt(REGISTRY_LOGIN_FILE, `${login}\n`, SECRET_MODE);
     const collector = formatKeyLine(await writeSigningKey(COLLECTOR_KEY.defaultPath));
     const servers = hasServer
       ? { ...(await writeServer(name, where, await makeLogins())), updates: null }
-      : where;
+      : where.servers;
     if (created.includes(DOCUMENT_FILE)) await replaceFileAt(DOCUMENT_FILE, firstDocument(name, collector));
     await writeEditorSchema();
     const keys = {
@@ -126,36 +99,14 @@ export async function init(args: ParsedArguments): Promise<void> {
       grants,
       sites: {},
     });
-    printResult(args, { fleet: name, broker: servers.broker }, describeFleet(name, hasServer ? where : null));
+    return {
+      result: { fleet: name, broker: servers.broker },
+      text: describeFleet(name, hasServer ? where : null),
+    };
   } catch (error) {
     for (const path of created) await rm(path, { recursive: true, force: true });
     throw error;
   }
-}
-
-/** Returns the host of `--host`, or else the operator's own servers. Throws a `UsageError`. */
-function parseServerFlags(args: ParsedArguments): string | Servers {
-  const [host, broker, updates = null] = ["host", "broker", "updates"].map((name) => args.text(name));
-  if (host === undefined) {
-    if (broker === undefined)
-      throw new UsageError("Pass the name of your server with --host, or an existing broker with --broker");
-    if (updates !== null && !isWebUrl(updates))
-      throw new UsageError("--updates must be an http:// or https:// URL");
-    const registry = args.has("registry") ? parseRegistry(args.text("registry") ?? "").registry : null;
-    return {
-      broker: parseSiteBroker(broker, parseConnection(args)),
-      authorities: readBrokerCa(parseConnection(args)),
-      registry,
-      updates,
-    };
-  }
-  const conflict = OWN_SERVER_FLAGS.find(({ name }) => args.has(name));
-  if (conflict)
-    throw new UsageError(`--host creates a new server, so it cannot be used with --${conflict.name}`);
-  if (!(isIP(host) !== 0 || isHostName(host)) || !URL.canParse(formatUrl("https", host, 443)))
-    throw new UsageError("--host must be a DNS name or an IP address, without a scheme or a port");
-  // Sites spell the host as URLs do.
-  return withoutBrackets(new URL(formatUrl("https", host, 443)).hostname);
 }
 
 /** Creates a directory that neither other users nor git can see. */

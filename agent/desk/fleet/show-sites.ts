@@ -1,4 +1,4 @@
-import { type ParsedArguments, printNote, printResult } from "../../cli/command.ts";
+import { type Output, printNote } from "../../cli/command.ts";
 import { describePatches, describeSoftware } from "../../cli/format-status.ts";
 import { showStatus } from "../../cli/transfer.ts";
 import { checkCodeOf, formatProblems, withEntry } from "../../cli/troubleshooting.ts";
@@ -8,7 +8,6 @@ import { drawTable } from "../../platform/text/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { formatVersion } from "../../protocol/documents/format-version.ts";
 import type { BoxReport } from "../../protocol/reports/report-format.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import { keyIdsOf, knownSite } from "../../server/fleet/fleet-file.ts";
@@ -16,11 +15,23 @@ import { Resender } from "../../server/fleet/resender.ts";
 import { HEALTHS, rankOf, type SiteStatus, STATES, summarizeSite } from "../../server/fleet/site-status.ts";
 import { withBroker } from "../../server/fleet/with-broker.ts";
 import { warnOfExpiry } from "./grants.ts";
+import type { SiteRequest } from "./publish.ts";
 
-/** Shows all sites, or the details of one. Resolves with the exit code for the worst problem of any site. */
-export async function showSites(args: ParsedArguments): Promise<number> {
-  const only = args.operand || undefined;
-  return withBroker(parseConnection(args), async (broker, fleet) => {
+export interface FleetStatusRequest extends SiteRequest {
+  /** True to list only the sites that have a problem or lack the latest documents. */
+  readonly showsOnlyBehind: boolean;
+}
+
+/**
+ * Shows all sites, or the details of one, and then resends the documents that sites lack. It calls `print` in between, so that nobody waits
+ * for that. Resolves with the exit code for the worst problem of any site.
+ */
+export async function showSites(
+  request: FleetStatusRequest,
+  print: (output: Output) => void,
+): Promise<number> {
+  const only = request.site || undefined;
+  return withBroker(request.connection, async (broker, fleet) => {
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
     const onProgress = process.stderr.isTTY ? showProgress : undefined;
@@ -35,10 +46,10 @@ export async function showSites(args: ParsedArguments): Promise<number> {
       )
       .sort((one, other) => rankOf(one) - rankOf(other));
     const unhealthy = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
-    const shown = args.has("behind") ? unhealthy : sites;
+    const shown = request.showsOnlyBehind ? unhealthy : sites;
     if (only === undefined)
-      printResult(args, shown.map(withEntries), [...formatTable(shown), formatSummary(sites, newest)]);
-    else printResult(args, sites.map(withEntries)[0], sites.flatMap(formatDetails));
+      print({ result: shown.map(withEntries), text: [...formatTable(shown), formatSummary(sites, newest)] });
+    else print({ result: sites.map(withEntries)[0], text: sites.flatMap(formatDetails) });
     printNote(warnOfExpiry(fleet.grants));
     await resendTo(broker, sites);
     return checkCodeOf(sites.flatMap(({ problems }) => problems));

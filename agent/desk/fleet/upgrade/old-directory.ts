@@ -1,6 +1,5 @@
 import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
-import type { ParsedArguments } from "../../../cli/command.ts";
 import { writeSigningKey } from "../../../cli/commands/key.ts";
 import { readTextFile } from "../../../cli/read-text-file.ts";
 import { publicKeyOf } from "../../../platform/crypto/identity-key.ts";
@@ -25,9 +24,9 @@ export function isOldFleet(fleet: Fleet): boolean {
 }
 
 /** Returns `fleet.json` with the fields that have been added since. Throws a `UsageError` if a key is missing. */
-export function completeFleet(fleet: Fleet, host: string, args: ParsedArguments): Fleet {
+export function completeFleet(fleet: Fleet, host: string, grantKeyFile: string | undefined): Fleet {
   const artifactKey = `${artifactKeyFlag().defaultPath}.pem`;
-  const grantKey = readGrantKey(args.text("grant-key"), fleet);
+  const grantKey = readGrantKey(grantKeyFile, fleet);
   // The registry takes the place of the old web server, whose port the operator may have changed.
   const updates = URL.parse(fleet.updates ?? "");
   const registry = updates?.hostname === host ? updates.origin : formatUrl("https", host, WEB_PORT);

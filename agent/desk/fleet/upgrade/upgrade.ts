@@ -1,5 +1,5 @@
 import { existsSync, globSync } from "node:fs";
-import { EXIT_CODE, type ParsedArguments, printResult } from "../../../cli/command.ts";
+import { EXIT_CODE, type Output } from "../../../cli/command.ts";
 import { withoutBrackets } from "../../../platform/text/text.ts";
 import { FLEET_FILE, type Fleet, knownFleet, writeFleet } from "../../../server/fleet/fleet-file.ts";
 import { SECRETS } from "../../../server/fleet/secret-files.ts";
@@ -11,14 +11,14 @@ import { addSealingKey, completeFleet, convertLogins, convertOwnGrant, isOldFlee
 import { type Refreshed, refreshServer } from "./refresh-server.ts";
 import { type Resealed, resealDocuments } from "./reseal.ts";
 
-/** Runs `trivet fleet upgrade`, which needs no broker, and can be repeated. Resolves with exit code 3 if a sealed value is left in its old form. */
-export async function upgrade(args: ParsedArguments): Promise<number> {
+/** Runs `trivet fleet upgrade`, which needs no broker, and can be repeated. The exit code is 3 if a sealed value is left in its old form. */
+export async function upgrade(grantKeyFile: string | undefined): Promise<Output> {
   const fleet = knownFleet();
   // A person who has only a grant gets `fleet.json` from the desk that has created the fleet.
   const isMainDesk = existsSync(SERVER) || existsSync(`${artifactKeyFlag().defaultPath}.pem`);
   if (isMainDesk) assertServerPresent(fleet);
   const server = serverOf(fleet);
-  const completed = isMainDesk && isOldFleet(fleet) ? completeFleet(fleet, server.host, args) : null;
+  const completed = isMainDesk && isOldFleet(fleet) ? completeFleet(fleet, server.host, grantKeyFile) : null;
 
   const hasServer = isMainDesk && fleet.hasServer;
   const refreshed = hasServer ? await refreshServer(server) : { changed: [], unused: [] };
@@ -34,13 +34,16 @@ export async function upgrade(args: ParsedArguments): Promise<number> {
     changed.push(SEALING_KEY, FLEET_FILE);
   }
 
-  printResult(args, { changed, unused: refreshed.unused, unconverted: resealed.unconverted }, [
-    changed.length > 0 ? `Upgraded ${changed.join(", ")}.` : "Nothing was changed.",
-    ...(hasServer ? describeServer(refreshed) : []),
-    ...(completed === null ? [] : describeConversion()),
-    ...describeDocuments(resealed),
-  ]);
-  return resealed.unconverted.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+  return {
+    result: { changed, unused: refreshed.unused, unconverted: resealed.unconverted },
+    text: [
+      changed.length > 0 ? `Upgraded ${changed.join(", ")}.` : "Nothing was changed.",
+      ...(hasServer ? describeServer(refreshed) : []),
+      ...(completed === null ? [] : describeConversion()),
+      ...describeDocuments(resealed),
+    ],
+    exitCode: resealed.unconverted.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done,
+  };
 }
 
 function serverOf({ fleet, broker, registry, updates }: Fleet): Server {
