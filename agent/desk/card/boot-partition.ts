@@ -1,9 +1,10 @@
 import { existsSync } from "node:fs";
 import { mkdir, writeFile } from "node:fs/promises";
 import { basename, dirname, join, resolve } from "node:path";
-import { type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { NetworkOptions } from "./network.ts";
 
 /** The text of files, by their paths in the partition. */
 export type CardFiles = Readonly<Record<string, string>>;
@@ -70,13 +71,14 @@ export class BootPartition {
     return this.has("cmdline.txt");
   }
 
-  /** Throws a `UsageError` if the image lacks the programs for one of these network flags. */
-  assertSupported(args: ParsedArguments): void {
+  /** Throws a `UsageError` if the image lacks the programs for this network. */
+  assertSupported({ ssid, apn }: NetworkOptions): void {
+    if (this.hasTrivet) return;
+    const unsupported = (flag: string) =>
+      new UsageError(`This image does not support --${flag}. Use Raspberry Pi OS or Trivet's image`);
+    if (ssid !== undefined && !this.isRaspberryPi) throw unsupported("wifi");
     // Only Raspberry Pi OS has the file issue.txt.
-    const isSupported = { wifi: this.isRaspberryPi, apn: this.has("issue.txt") };
-    for (const [flag, isHere] of Object.entries(isSupported))
-      if (args.has(flag) && !isHere && !this.hasTrivet)
-        throw new UsageError(`This image does not support --${flag}. Use Raspberry Pi OS or Trivet's image`);
+    if (apn !== undefined && !this.has("issue.txt")) throw unsupported("apn");
   }
 
   has(name: string): boolean {

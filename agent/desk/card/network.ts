@@ -1,50 +1,29 @@
 import { BlockList, isIP, isIPv4 } from "node:net";
 import { createInterface } from "node:readline";
 import { Writable } from "node:stream";
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { isHostAddress } from "../../core/config/address-range.ts";
 import { isHostName } from "../../core/config/setting-kind.ts";
 import { formatYaml } from "../fleet/directory/document-file.ts";
 
-export const NETWORK_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "wifi",
-    placeholder: "SSID",
-    doc: "join this Wi-Fi network; the password is read from standard input",
-  },
-  {
-    name: "country",
-    placeholder: "CODE",
-    doc: "with --wifi: the country whose radio channels the box may use, such as AT",
-  },
-  {
-    name: "address",
-    placeholder: "ADDRESS/PREFIX",
-    doc: "a static IPv4 address for the wired port, or with --wifi for that network (default: DHCP)",
-  },
-  { name: "gateway", placeholder: "ADDRESS", doc: "with --address: the router" },
-  {
-    name: "dns",
-    placeholder: "ADDRESS",
-    isList: true,
-    doc: "with --address: a DNS server; repeatable (default: the router)",
-  },
-  { name: "apn", placeholder: "APN", doc: "connect through a mobile modem, with this access point name" },
-];
-
-/** The flags that mean nothing without another one. */
-const NEEDS = { country: "wifi", gateway: "address", dns: "address" } as const;
 const SSID_BYTES_MAX = 32;
 const DHCP = { dhcp4: true, "dhcp-identifier": "mac" };
 
-/** Resolves with the network settings as a netplan file, or with null if there is no network flag. Rejects with a `UsageError`. */
-export async function readNetworkFlags(args: ParsedArguments): Promise<string | null> {
-  for (const [flag, needed] of Object.entries(NEEDS))
-    if (args.has(flag) && !args.has(needed)) throw new UsageError(`--${flag} needs --${needed}`);
-  if (!NETWORK_FLAGS.some(({ name }) => args.has(name))) return null;
-  const ssid = args.text("wifi");
-  const apn = args.text("apn");
-  const addressing = readAddressing(args);
+export interface NetworkOptions {
+  readonly ssid: string | undefined;
+  readonly country: string | undefined;
+  /** A static address with its prefix length. Undefined for DHCP. */
+  readonly cidr: string | undefined;
+  readonly gateway: string | undefined;
+  /** Empty for the gateway. */
+  readonly dns: readonly string[];
+  readonly apn: string | undefined;
+}
+
+/** Resolves with the network settings as a netplan file. Asks for the Wi-Fi password. Rejects with a `UsageError`. */
+export async function makeNetplan(options: NetworkOptions): Promise<string> {
+  const { ssid, country, apn } = options;
+  const addressing = describeAddressing(options);
   const network = {
     version: 2,
     // The boot must not wait for a cable that may never be plugged in.
@@ -53,15 +32,13 @@ export async function readNetworkFlags(args: ParsedArguments): Promise<string | 
     },
     ...(apn !== undefined && { modems: { modem: describeModem(apn) } }),
     ...(ssid !== undefined && {
-      wifis: { wlan0: { ...addressing, ...(await readWifi(ssid, args.text("country"))) } },
+      wifis: { wlan0: { ...addressing, ...(await readWifi(ssid, country)) } },
     }),
   };
   return formatYaml({ network });
 }
 
-function readAddressing(args: ParsedArguments): object {
-  const cidr = args.text("address");
-  const gateway = args.text("gateway");
+function describeAddressing({ cidr, gateway, dns, apn }: NetworkOptions): object {
   if (cidr === undefined) return DHCP;
   const [, address = "", prefix] = /^(.*)\/([89]|[12]\d|30)$/.exec(cidr) ?? [];
   if (!isIPv4(address))
@@ -71,18 +48,18 @@ function readAddressing(args: ParsedArguments): object {
   if (!isHostAddress(cidr))
     throw new UsageError(`--address: ${cidr} is the network's first or last address, which no box can have`);
   // A site whose uplink is a modem may have no router.
-  if (gateway === undefined && !args.has("apn"))
+  if (gateway === undefined && apn === undefined)
     throw new UsageError("--address needs --gateway, the address of the router");
   const subnet = new BlockList();
   subnet.addSubnet(address, Number(prefix));
   if (gateway !== undefined && !(isIPv4(gateway) && subnet.check(gateway) && gateway !== address))
     throw new UsageError(`--gateway must be another address in the network of ${cidr}`);
-  if (!args.list("dns").every(isIP)) throw new UsageError("--dns must be an IP address");
+  if (!dns.every(isIP)) throw new UsageError("--dns must be an IP address");
   const routers = gateway === undefined ? [] : [gateway];
   return {
     addresses: [cidr],
     routes: routers.map((via) => ({ to: "default", via })),
-    nameservers: { addresses: args.has("dns") ? args.list("dns") : routers },
+    nameservers: { addresses: dns.length > 0 ? dns : routers },
   };
 }
 

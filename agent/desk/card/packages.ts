@@ -2,25 +2,22 @@ import { verify } from "node:crypto";
 import { existsSync, readFileSync } from "node:fs";
 import { mkdir, readdir, readFile, rm, stat, statfs, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { hashFile } from "../../protocol/artifacts/artifact.ts";
-
-export const PACKAGE_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "release",
-    placeholder: "DIR",
-    doc: "for a stock image: the directory with a release's files (default release)",
-  },
-  { name: "no-kubernetes", doc: "for a stock image: install only the agent" },
-];
 
 /** The space that the card's other files may need. */
 const SPARE_BYTES = 1024 * 1024;
 const CHECKSUMS = "SHA256SUMS";
 const SIGNATURE = "SHA256SUMS.sig";
 const PUBLIC_KEY = /-----BEGIN PUBLIC KEY-----[^-]+-----END PUBLIC KEY-----/;
+
+export interface PackageOptions {
+  /** Has the files of a release. */
+  readonly directory: string;
+  readonly hasKubernetes: boolean;
+}
 
 /** The files of a release that a card needs, verified against its signed `SHA256SUMS`. */
 export interface Packages {
@@ -32,14 +29,16 @@ export interface Packages {
  * Finds `install.sh`, the signed checksums, and the Debian packages for `arch`, or for all architectures if that is null. Rejects with a
  * `UsageError`.
  */
-export async function findPackages(args: ParsedArguments, arch: string | null): Promise<Packages> {
-  const directory = args.text("release") ?? "release";
+export async function findPackages(
+  { directory, hasKubernetes }: PackageOptions,
+  arch: string | null,
+): Promise<Packages> {
   const list = join(directory, CHECKSUMS);
   if (!existsSync(list))
     throw new UsageError(
       `This image lacks Trivet, and ${directory} has no SHA256SUMS. Pass the directory of a release with --release`,
     );
-  const wanted = ["trivet", "trivet-node", ...(args.has("no-kubernetes") ? [] : ["trivet-kubernetes"])];
+  const wanted = ["trivet", "trivet-node", ...(hasKubernetes ? ["trivet-kubernetes"] : [])];
   const pattern = new RegExp(
     `^([0-9a-f]{64})  (install\\.sh|(?:${wanted.join("|")})_[\\w.+~-]+_(?:all|${arch ?? "\\w+"})\\.deb)$`,
     "gm",

@@ -3,20 +3,20 @@ import { existsSync, readdirSync } from "node:fs";
 import { homedir } from "node:os";
 import { join } from "node:path";
 import { readClusterKey } from "../../cli/agent-settings.ts";
-import { type ParsedArguments, printResult, UsageError } from "../../cli/command.ts";
+import { type Output, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { count } from "../../platform/text/count.ts";
 import { NODE_NAME } from "../../protocol/kubernetes/names.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { knownFleet, knownSite, toText } from "../../server/fleet/fleet-file.ts";
+import type { Connection } from "../../server/fleet/with-broker.ts";
 import { formatYaml } from "../fleet/directory/document-file.ts";
 import { artifactKeyFlag, sitePaths } from "../fleet/directory/secrets.ts";
-import { DEFAULT_BOXES, readBoxesFlag, sizeOfSite } from "../fleet/site-size.ts";
+import { DEFAULT_BOXES, sizeOfSite } from "../fleet/site-size.ts";
 import { BootPartition, type CardFiles } from "./boot-partition.ts";
 import { pollSite, refreshClusterKey } from "./cluster-key.ts";
-import { readNetworkFlags } from "./network.ts";
-import { assertRoom, copyPackages, findPackages } from "./packages.ts";
+import { makeNetplan, type NetworkOptions } from "./network.ts";
+import { assertRoom, copyPackages, findPackages, type PackageOptions } from "./packages.ts";
 
 // `packaging/card.sh` reads these files on the box, and `packaging/image/boot/card/trivet/README.txt` describes them.
 const KEY = "trivet/trivet-key";
@@ -30,6 +30,22 @@ If it has booted and this text is still here, cloud-init has not read it. It doe
 `;
 const SSH_KEY = /^(?:\S+ )?(?:ssh|ecdsa|sk)-[\w@.-]+ AAAA/;
 
+export interface CardRequest {
+  /** The directory where the card's boot partition is mounted. */
+  readonly partition: string;
+  /** A cluster without a fleet is known by the file with its cluster key. */
+  readonly owner: { readonly site: string } | { readonly keyFile: string };
+  /** The name of the box. The default is the one on the card, or a new one. */
+  readonly name: string | undefined;
+  /** How many new boxes must meet before they create a cluster. The default is the site's size. */
+  readonly boxes: number | undefined;
+  readonly sshKeyFiles: readonly string[] | undefined;
+  /** Null to leave the network as the image has it. */
+  readonly network: NetworkOptions | null;
+  readonly packages: PackageOptions;
+  readonly connection: Connection;
+}
+
 /** The cluster that a card is for. */
 interface Owner {
   /** Null for a cluster without a fleet. */
@@ -40,9 +56,10 @@ interface Owner {
 }
 
 /** Writes all that a box needs for its first boot to its card. It checks all input first, and changes nothing if any is bad. */
-export async function prepareCard(args: ParsedArguments): Promise<void> {
-  const card = new BootPartition(args.operand);
-  const { site, ownerId } = readOwner(args, card);
+export async function prepareCard(request: CardRequest): Promise<Output> {
+  const { connection, boxes: givenBoxes } = request;
+  const card = new BootPartition(request.partition);
+  const { site, ownerId } = readOwner(request.owner, card);
   const label = card.has(LABEL) ? parseJsonObject(card.read(LABEL)) : null;
   // The box has taken the key, so it has an identity and data by now.
   const isUsed = card.has(STATUS) && !card.has(KEY);
@@ -51,33 +68,38 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
       label?.["site"] && label["site"] !== site ? `site ${String(label["site"])}` : "another cluster";
     throw new UsageError(`This card belongs to ${other}. To reuse it, flash it again`);
   }
-  const name = args.text("name") ?? String(label?.["name"] ?? `box-${randomBytes(3).toString("hex")}`);
+  const name = request.name ?? String(label?.["name"] ?? `box-${randomBytes(3).toString("hex")}`);
   if (!NODE_NAME.test(name))
     throw new UsageError("--name must be up to 63 lowercase letters, digits and dashes");
   if (isUsed && name !== label?.["name"])
     throw new UsageError(
       "This box has already booted under another name. To rename it, flash the card again",
     );
-  card.assertSupported(args);
-  const givenBoxes = readBoxesFlag(args);
+  if (request.network !== null) card.assertSupported(request.network);
   // A used card keeps its keys, unless the user names others.
-  const sshKeys = args.has("ssh-key")
-    ? readSshKeys(args.list("ssh-key"))
+  const sshKeys = request.sshKeyFiles
+    ? readSshKeys(request.sshKeyFiles)
     : isUsed
       ? null
       : readSshKeys(findOwnSshKeys());
   const needsPackages = !card.hasTrivet && !isUsed;
-  const packages = needsPackages ? await findPackages(args, card.isRaspberryPi ? "arm64" : null) : null;
+  const packages = needsPackages
+    ? await findPackages(request.packages, card.isRaspberryPi ? "arm64" : null)
+    : null;
   if (packages !== null) await assertRoom(packages, card.path, join(card.path, PACKAGES));
-  const network = await readNetworkFlags(args);
+  const network = request.network && (await makeNetplan(request.network));
   const cloudInit = card.hasTrivet
     ? {}
-    : card.cloudInitFiles({ network, country: args.text("country"), hasSshKeys: Boolean(sshKeys?.length) });
-  const polled = site === null || isUsed ? null : await pollSite(parseConnection(args), site);
+    : card.cloudInitFiles({
+        network,
+        country: request.network?.country,
+        hasSshKeys: Boolean(sshKeys?.length),
+      });
+  const polled = site === null || isUsed ? null : await pollSite(connection, site);
   const boxes =
     givenBoxes ?? (site === null ? DEFAULT_BOXES : sizeOfSite(knownFleet(), site, polled?.report ?? null));
-  if (site !== null) await refreshClusterKey(parseConnection(args), site, polled);
-  const { files } = readOwner(args, card);
+  if (site !== null) await refreshClusterKey(connection, site, polled);
+  const { files } = readOwner(request.owner, card);
 
   await card.write({
     // The label comes first, so that a failure cannot leave secrets that belong to nobody.
@@ -106,7 +128,10 @@ export async function prepareCard(args: ParsedArguments): Promise<void> {
     "Eject it, and boot the box from it. Until then, anyone who has the card can read its secrets.",
     `If the box does not come up, read ${STATUS} on the card.`,
   ];
-  printResult(args, { name, site, sshKeys: sshKeys?.length ?? null, packages: packages?.names ?? [] }, lines);
+  return {
+    result: { name, site, sshKeys: sshKeys?.length ?? null, packages: packages?.names ?? [] },
+    text: lines,
+  };
 }
 
 function describeStart(boxes: number): string {
@@ -115,15 +140,12 @@ function describeStart(boxes: number): string {
     : `If the box finds no cluster, it waits until ${boxes} new boxes are on. They then create one together.`;
 }
 
-/** Reads `--site` or `--key`, and the secrets that they name. */
-function readOwner(args: ParsedArguments, card: BootPartition): Owner {
-  const given = args.text("site");
-  const keyFile = args.text("key");
-  if ((given === undefined) === (keyFile === undefined))
-    throw new UsageError("Pass either --site SITE, or --key FILE for a cluster without a fleet");
-  const site = given === undefined ? null : knownSite(knownFleet(), given);
+/** Reads the secrets of the cluster that the card is for. */
+function readOwner(given: CardRequest["owner"], card: BootPartition): Owner {
+  const site = "site" in given ? knownSite(knownFleet(), given.site) : null;
   const paths = site === null ? null : sitePaths(site);
-  const key = Buffer.from(readClusterKey(paths?.clusterKey ?? keyFile ?? "").key).toString("hex");
+  const keyFile = "site" in given ? sitePaths(given.site).clusterKey : given.keyFile;
+  const key = Buffer.from(readClusterKey(keyFile).key).toString("hex");
   const files = {
     [KEY]: `${key}\n`,
     ...(paths && {

@@ -12,21 +12,9 @@ import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.
 import { formatUrl } from "../../platform/listen.ts";
 import { withoutBrackets } from "../../platform/text/text.ts";
 import { parseBrokerUrl } from "../../protocol/link/broker-url.ts";
-import { collect, MESSAGE_DAYS_FLAG, QUOTA_FLAG } from "../../server/collector/collect.ts";
-import { QUERY_FLAGS, query } from "../../server/collector/query.ts";
-import { INSTALL_FLAG, installService } from "../../server/collector/service.ts";
-import { DEFAULT_ADDRESS, TOKEN_FILE } from "../../server/collector/web-server.ts";
-import { DEFAULT_FILE } from "../../server/database/sqlite-file.ts";
-import {
-  BROKER_FLAGS,
-  LOGIN_FLAGS,
-  parseConnection,
-  REGISTRY_LOGIN_FLAG,
-} from "../../server/fleet/connection-flags.ts";
-import { COLLECTOR_KEY } from "../../server/fleet/secret-files.ts";
+import { BROKER_FLAGS, parseConnection, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
 import { parseSiteBroker, readBrokerCa } from "../../server/fleet/with-broker.ts";
 import { type PruneRequest, prune } from "../apps/prune.ts";
-import { VERIFY_FLAGS, verify } from "../collector/verify.ts";
 import { DOCUMENT_FILE } from "../fleet/directory/document-file.ts";
 import { FLEET_KEY, GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { checkBroker, type DoctorRequest } from "../fleet/doctor.ts";
@@ -44,6 +32,7 @@ import { parseRegistry } from "../fleet/registry.ts";
 import { type FleetStatusRequest, showSites } from "../fleet/show-sites.ts";
 import { upgrade } from "../fleet/upgrade/upgrade.ts";
 import { REPLACEABLE_KEYS, type RekeyRequest, rekeyFleet } from "../rekey.ts";
+import { collectCommand, queryCommand, verifyCommand } from "./collector.ts";
 import { exclusiveHandler, handler, printOutput } from "./handler.ts";
 
 import { SKIP } from "./rollout.ts";
@@ -205,58 +194,9 @@ export const fleetCommand: CommandGroup = {
       examples: { "trivet fleet prune --keep 5": "keeps the newest five, and all that a site should run" },
       run: handler(parsePrune, prune),
     },
-    {
-      name: "collect",
-      summary: "receive the sites' data and reports at head office, and serve its page, until it is stopped",
-      flags: [
-        {
-          name: "into",
-          placeholder: "DATABASE",
-          doc: `postgres://USER@HOST/DATABASE, an SQLite file, or - for JSON lines (TRIVET_FLEET_INTO; default ${DEFAULT_FILE})`,
-        },
-        {
-          name: "http",
-          placeholder: "HOST:PORT",
-          doc: `where to serve the page and the metrics, or off (default ${DEFAULT_ADDRESS}, or off for JSON lines)`,
-        },
-        TOKEN_FILE,
-        { name: "part", placeholder: "N/COUNT", doc: "serve only this part of the sites, such as 2/4" },
-        QUOTA_FLAG,
-        MESSAGE_DAYS_FLAG,
-        INSTALL_FLAG,
-        COLLECTOR_KEY,
-        ...LOGIN_FLAGS,
-      ],
-      examples: {
-        "trivet fleet collect": `keeps the tables of all sites in ${DEFAULT_FILE}`,
-        "trivet fleet collect --into postgres://trivet@db.example/shop": "keeps them in PostgreSQL",
-        "sudo trivet fleet collect --install": "keeps the collector running, also after a reboot",
-      },
-      run: (args) => (args.has(INSTALL_FLAG.name) ? installService(args) : collect(args)),
-    },
-    {
-      name: "sql",
-      summary: "query the collector's SQLite file",
-      operands: "STATEMENT",
-      flags: QUERY_FLAGS,
-      examples: {
-        'trivet fleet sql "SELECT site, sum(cents) FROM sale GROUP BY site"':
-          "works while the collector runs",
-      },
-      run: query,
-    },
-    {
-      name: "verify",
-      summary: "compare a site's table with head office's copy, and have the site send what differs",
-      operands: "SITE TABLE",
-      flags: VERIFY_FLAGS,
-      examples: {
-        "trivet fleet verify 0421 sale": "deletes no row; exits with 3 if the two still differ",
-        "trivet fleet verify 0421 sale --doubles drop":
-          "deletes the earlier copies of rows that have returned",
-      },
-      run: verify,
-    },
+    collectCommand,
+    queryCommand,
+    verifyCommand,
   ],
 };
 

@@ -6,19 +6,27 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
+  parseCommaList,
   printResult,
+  refuseFlags,
+  UsageError,
 } from "../../cli/command.ts";
-import { YES_FLAG } from "../../cli/confirm.ts";
+import { canAsk, YES_FLAG } from "../../cli/confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
-import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY } from "../../server/fleet/connection-flags.ts";
-import { exclusively } from "../../server/fleet/fleet-file.ts";
+import { parseDuration, UNIT_MS } from "../../core/config/duration.ts";
+import { HISTORY_DAYS } from "../../server/database/history.ts";
+import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY, parseConnection } from "../../server/fleet/connection-flags.ts";
 import { GRANT_KEY } from "../fleet/directory/secrets.ts";
-import { enrol, rekey } from "../fleet/enrol.ts";
-import { boxesFlag, DEFAULT_BOXES } from "../fleet/site-size.ts";
-import { CONNECT_FLAGS, connect } from "../remote/connect.ts";
-import { stolen } from "../remote/stolen.ts";
-import { THEFT_FLAGS } from "../remote/theft.ts";
+import { type EnrolRequest, enrol, type RekeySiteRequest, rekey, type SiteOptions } from "../fleet/enrol.ts";
+import { DEFAULT_BOXES } from "../fleet/site-size.ts";
+import { type ConnectRequest, connect } from "../remote/connect.ts";
+import { NODE_FLAG } from "../remote/run-at-sites.ts";
+import { type StolenRequest, stolen } from "../remote/stolen.ts";
+import { CARD, type TheftRequest } from "../remote/theft.ts";
+import { boxesFlag, parseBoxesFlag } from "./boxes-flag.ts";
+import { COLLECTOR_FLAGS, parseCollectorAddress } from "./collector.ts";
+import { exclusiveHandler, printOutput } from "./handler.ts";
 
 /** Flags for the commands that issue a site's credentials. These flags specify how the site connects to the broker. */
 const SITE_FLAGS: readonly FlagSpec[] = [
@@ -38,6 +46,38 @@ const SITE_FLAGS: readonly FlagSpec[] = [
   { name: "proxy", placeholder: "URL", doc: "the HTTP proxy that the site connects through" },
   JSON_FLAG,
 ];
+
+const THEFT_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "stolen",
+    placeholder: "BOXES",
+    isList: true,
+    doc: `the stolen boxes (comma-separated), or ${CARD} for a spare card; the site keeps only its other boxes from before --since`,
+  },
+  {
+    name: "since",
+    placeholder: "TIME",
+    doc: "with --stolen: a time before the theft, such as 2027-01-04T18:00Z, or 36h for that long ago",
+  },
+  {
+    name: "keep",
+    placeholder: "IDS",
+    isList: true,
+    doc: "with --stolen, if no collector has a report from before the theft: the full ids of the nodes that stay",
+  },
+  ...COLLECTOR_FLAGS,
+];
+
+const CONNECT_FLAGS: readonly FlagSpec[] = [
+  NODE_FLAG,
+  {
+    name: "ssh",
+    placeholder: "BOX",
+    doc: "only connect standard input and output to this box's SSH server, as a ProxyCommand",
+  },
+];
+
+const TIME = /^\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:\d\d))?$/;
 
 export const siteCommand: CommandGroup = {
   name: "site",
@@ -62,7 +102,7 @@ export const siteCommand: CommandGroup = {
         "trivet site create 0007 --boxes 1": "enrols a site whose only box starts by itself",
         "trivet site create $(cat sites.txt)": "enrols all of these sites, or none if one is invalid",
       },
-      run: (args) => exclusively(() => enrol(args)),
+      run: exclusiveHandler(parseCreate, enrol),
     },
     {
       name: "join",
@@ -80,7 +120,7 @@ export const siteCommand: CommandGroup = {
       operands: "SITE",
       flags: [...CONNECT_FLAGS, ...BROKER_FLAGS],
       examples: { "trivet site connect 0421": "prints a URL, a kubeconfig and an ssh command" },
-      run: connect,
+      run: (args) => connect(parseConnect(args), (output) => printOutput(args, output)),
     },
     {
       name: "rekey",
@@ -93,7 +133,7 @@ export const siteCommand: CommandGroup = {
         "trivet site rekey 0421 --stolen till-3 --since 36h":
           "the site is offline until a box with a new card is plugged in",
       },
-      run: (args) => exclusively(() => (args.has("stolen") ? stolen(args) : rekey(args))),
+      run: exclusiveHandler(parseRekey, (request) => ("theft" in request ? stolen(request) : rekey(request))),
     },
   ],
 };
@@ -108,4 +148,68 @@ async function join(args: ParsedArguments): Promise<number> {
       : `Saved ${path}, but this site cannot connect to the broker: ${String(fault)}\nThe site will keep retrying. Check with trivet status.`;
   printResult(args, response, text);
   return fault === null ? EXIT_CODE.done : EXIT_CODE.degraded;
+}
+
+function parseCreate(args: ParsedArguments): EnrolRequest {
+  const sites = args.operands;
+  const generatesPassword = args.has("generate-password");
+  if (generatesPassword && args.has("password-file"))
+    throw new UsageError("Use either --generate-password or --password-file, not both");
+  const shared = ["password-file", "client-cert"].find(args.has);
+  if (shared !== undefined && sites.length > 1)
+    throw new UsageError(
+      `Sites that share a --${shared} could impersonate each other. Enrol them one at a time, or use --generate-password`,
+    );
+  return { ...parseSiteOptions(args), sites, generatesPassword };
+}
+
+function parseSiteOptions(args: ParsedArguments): SiteOptions {
+  return {
+    connection: parseConnection(args),
+    passwordFile: args.text("password-file"),
+    boxes: parseBoxesFlag(args),
+  };
+}
+
+function parseConnect(args: ParsedArguments): ConnectRequest {
+  return {
+    connection: parseConnection(args),
+    site: args.operand,
+    node: args.text(NODE_FLAG.name) ?? null,
+    sshBox: args.text("ssh"),
+  };
+}
+
+function parseRekey(args: ParsedArguments): RekeySiteRequest | StolenRequest {
+  const request = { ...parseSiteOptions(args), site: args.operand, grantKeyFile: args.text(GRANT_KEY.name) };
+  if (args.has("stolen")) return { ...request, theft: parseTheft(args), asksFirst: canAsk(args) };
+  refuseFlags(args, ["since", "keep"], "a site without --stolen");
+  return request;
+}
+
+function parseTheft(args: ParsedArguments): TheftRequest {
+  const sinceMs = parseSince(args.text("since"), Date.now());
+  const keptIds = parseCommaList(args, "keep");
+  if (!keptIds.every((id) => /^[0-9a-f]{32}$/.test(id)))
+    throw new UsageError(
+      "--keep needs full node ids of 32 digits, as trivet node list --json shows them on a box",
+    );
+  return { stolen: parseCommaList(args, "stolen"), sinceMs, keptIds, collector: parseCollectorAddress(args) };
+}
+
+function parseSince(text: string | undefined, nowMs: number): number {
+  const forms = "such as 2027-01-04T18:00Z, 2027-01-04T19:00+01:00, or 36h for that long ago";
+  if (text === undefined)
+    throw new UsageError(`--stolen needs --since with a time before the theft, ${forms}`);
+  const agoMs = /[a-z]$/.test(text) ? parseDuration(text, "s") : undefined;
+  const sinceMs = TIME.test(text) ? Date.parse(text) : Math.floor(nowMs - (agoMs ?? Number.NaN));
+  if (!(sinceMs <= nowMs))
+    throw new UsageError(
+      `--since: found ${JSON.stringify(text)}, but it must be a time in the past, ${forms}`,
+    );
+  if (sinceMs < nowMs - HISTORY_DAYS * UNIT_MS.d)
+    throw new UsageError(
+      `--since: head office can go back only ${HISTORY_DAYS} days, so pass at most ${HISTORY_DAYS - 1}d`,
+    );
+  return sinceMs;
 }

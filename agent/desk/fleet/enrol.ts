@@ -1,7 +1,7 @@
 import { createPublicKey, generateKeyPairSync, type KeyObject, randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
-import { type ParsedArguments, printNote, printResult, refuseFlags, UsageError } from "../../cli/command.ts";
+import { type Output, printNote, UsageError } from "../../cli/command.ts";
 import { newClusterKey } from "../../cli/commands/key.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
@@ -10,7 +10,6 @@ import { type Enrolment, parseEnrolment } from "../../protocol/documents/enrolme
 import { ENROLMENT_BYTES_MAX } from "../../protocol/documents/limits.ts";
 import { type Order, signOrder, type Theft } from "../../protocol/documents/order.ts";
 import { idOfKey, parseTrustedKey } from "../../protocol/keys/signature.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
 import {
   FLEET_FILE,
@@ -21,7 +20,12 @@ import {
   writeFleet,
 } from "../../server/fleet/fleet-file.ts";
 import { OFFICE_USERS, passwordPath, readPassword, SECRETS } from "../../server/fleet/secret-files.ts";
-import { parseSiteBroker, readBrokerCa, readConnectionOptions } from "../../server/fleet/with-broker.ts";
+import {
+  type Connection,
+  parseSiteBroker,
+  readBrokerCa,
+  readConnectionOptions,
+} from "../../server/fleet/with-broker.ts";
 import { recordAtDesk } from "./directory/desk-log.ts";
 import { newPassword, SEALING_KEY, SECRET_MODE, sitePaths } from "./directory/secrets.ts";
 import {
@@ -34,12 +38,31 @@ import {
   setRepositories,
 } from "./directory/server.ts";
 import { readGrantKey } from "./grants.ts";
-import { readBoxesFlag } from "./site-size.ts";
 
 const CONSOLE_PASSWORD_BYTES = 10;
 const REPOSITORY_ID_BYTES = 4;
 
 type RepositoryKeys = Enrolment["backups"]["keys"];
+
+/** What goes into a site's credentials. */
+export interface SiteOptions {
+  /** How the site connects to the broker. */
+  readonly connection: Connection;
+  /** Has the site's password for the broker. */
+  readonly passwordFile: string | undefined;
+  readonly boxes: number | undefined;
+}
+
+export interface EnrolRequest extends SiteOptions {
+  readonly sites: readonly string[];
+  /** True to give each site a password although the broker is the operator's own. */
+  readonly generatesPassword: boolean;
+}
+
+export interface RekeySiteRequest extends SiteOptions {
+  readonly site: string;
+  readonly grantKeyFile: string | undefined;
+}
 
 /** A site's credentials, held in memory until all input has been validated. */
 interface Credentials {
@@ -57,19 +80,12 @@ interface Credentials {
 }
 
 /** Adds the sites to `fleet.json` and to the server, and writes their credentials. If any input is bad, it throws before writing anything. */
-export async function enrol(args: ParsedArguments): Promise<void> {
+export async function enrol(request: EnrolRequest): Promise<Output> {
   const fleet = knownFleet();
-  const sites = args.operands;
+  const { sites, generatesPassword } = request;
   assertNewSites(fleet, sites);
-  if (args.has("generate-password") && args.has("password-file"))
-    throw new UsageError("Use either --generate-password or --password-file, not both");
-  const shared = ["password-file", "client-cert"].find(args.has);
-  if (shared !== undefined && sites.length > 1)
-    throw new UsageError(
-      `Sites that share a --${shared} could impersonate each other. Enrol them one at a time, or use --generate-password`,
-    );
   const all = sites.map((site) => {
-    const credentials = issue(fleet, site, args, fleet.hasServer || args.has("generate-password"), [
+    const credentials = issue(fleet, site, request, fleet.hasServer || generatesPassword, [
       newRepositoryKey(),
     ]);
     return { ...credentials, files: { ...credentials.files, ...newBoxSecrets(site) } };
@@ -80,11 +96,11 @@ export async function enrol(args: ParsedArguments): Promise<void> {
       `${existing[0]} already exists, but its site is not in fleet.json. If an interrupted run has left it behind, run rm ${existing.join(" ")}`,
     );
   await save(fleet, all);
-  const name = sites.length > 1 ? "SITE" : args.operand;
+  const name = sites.length > 1 ? "SITE" : (sites[0] ?? "");
   const lines = [
     `Enrolled ${describeSites(sites)}. The credentials are in ${SECRETS}/.`,
     ...(fleet.hasServer ? [COPY_SERVER] : []),
-    ...(!fleet.hasServer && args.has("generate-password")
+    ...(!fleet.hasServer && generatesPassword
       ? [`On the broker, add each site as a user, with the password in ${passwordPath(name)}.`]
       : []),
     `To prepare a card for a new box, run trivet card BOOT-PARTITION --site ${name}.`,
@@ -94,7 +110,7 @@ export async function enrol(args: ParsedArguments): Promise<void> {
     file: sitePaths(site).credentials,
     passwordFile,
   }));
-  printResult(args, result, lines);
+  return { result, text: lines };
 }
 
 /** Returns the files with the secrets that `trivet card` gives to each box of the site. */
@@ -124,37 +140,38 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
   }
 }
 
-export async function rekey(args: ParsedArguments): Promise<void> {
-  const site = args.operand;
-  refuseFlags(args, ["since", "keep"], "a site without --stolen");
-  const { file, passwordFile, steps } = await replaceCredentials(args, site, null);
+export async function rekey(request: RekeySiteRequest): Promise<Output> {
+  const { site } = request;
+  const { file, passwordFile, steps } = await replaceCredentials(request, null);
   const lines = [
     `Wrote ${file} with a new key. Reports signed with the old key are now ignored. Next steps:`,
     ...steps,
     `- Plug in a box with a card from trivet card --site ${site}. Or copy the file to a box of the site, and run trivet site join ${site}.site there.`,
     "- Change each of this site's secrets, encrypt it with trivet fleet seal, and publish it.",
   ];
-  printResult(args, { site, file, passwordFile }, lines);
+  return { result: { site, file, passwordFile }, text: lines };
 }
 
 /**
  * Replaces a site's key and broker password, and adds an `Order` to undo the `theft`, if any. Resolves with the `steps` that are left to
  * disable the old login. The new credentials are delivered in a file, because a stolen box can read all that the broker sends to the site.
  */
-export async function replaceCredentials(args: ParsedArguments, site: string, theft: Theft | null) {
+export async function replaceCredentials(request: RekeySiteRequest, theft: Theft | null) {
+  const { site, connection } = request;
   const fleet = knownFleet();
   const { key = "", flags = [], replaced = [] } = fleet.sites[knownSite(fleet, site)] ?? {};
-  const missing = flags.find((flag) => flag !== "password-file" && !args.has(flag));
+  const given = [...listAccessFlags(connection), ...(connection.caFile === undefined ? [] : ["broker-ca"])];
+  const missing = flags.find((flag) => flag !== "password-file" && !given.includes(flag));
   if (missing !== undefined)
     throw new UsageError(
       `Site ${site} was enrolled with --${missing}. Pass that flag again, with new credentials if it had any`,
     );
   const order = {
-    grantKey: readGrantKey(args.text("grant-key"), fleet),
+    grantKey: readGrantKey(request.grantKeyFile, fleet),
     replaced: [...replaced, { keyId: idOfKey(parseTrustedKey(key, FLEET_FILE)), ...(theft && { theft }) }],
   };
   const needsPassword = fleet.hasServer || flags.includes("password-file");
-  const credentials = issue(fleet, site, args, needsPassword, nextRepositoryKeys(site, theft), order);
+  const credentials = issue(fleet, site, request, needsPassword, nextRepositoryKeys(site, theft), order);
   await recordAtDesk(theft ? "site rekeyed after a theft" : "site rekeyed", { site, ...theft });
   await save(fleet, [credentials]);
   const { passwordFile } = credentials;
@@ -165,7 +182,7 @@ export async function replaceCredentials(args: ParsedArguments, site: string, th
           `- On the broker, change the password of user ${site} to the one in ${passwordFile}. Until then, the old password still works.`,
         ]
       : []),
-    ...(args.has("client-cert")
+    ...(connection.certificateFiles
       ? ["- On the broker, revoke the old certificate. Until then, it still works."]
       : []),
   ];
@@ -197,22 +214,22 @@ function nextRepositoryKeys(site: string, theft: Theft | null): RepositoryKeys {
 function issue(
   fleet: Fleet,
   site: string,
-  args: ParsedArguments,
+  options: SiteOptions,
   needsPassword: boolean,
   repositoryKeys: RepositoryKeys,
   order?: Pick<Order, "replaced"> & { readonly grantKey: KeyObject },
 ): Credentials {
-  const givenFile = args.text("password-file");
+  const { connection, passwordFile: givenFile } = options;
   const password = givenFile === undefined ? (needsPassword ? newPassword() : null) : readPassword(givenFile);
-  const broker = parseSiteBroker(fleet.sites[site]?.broker ?? fleet.broker, parseConnection(args));
-  const authorities = readBrokerCa(parseConnection(args)) ?? fleet.authorities;
+  const broker = parseSiteBroker(fleet.sites[site]?.broker ?? fleet.broker, connection);
+  const authorities = readBrokerCa(connection) ?? fleet.authorities;
   const { privateKey: identity, publicKey: key } = generateKeyPairSync("ed25519", {
     privateKeyEncoding: { type: "pkcs8", format: "pem" },
     publicKeyEncoding: { type: "spki", format: "pem" },
   });
   // Trust only the current operator key, because earlier keys may have been stolen.
   const operators = fleet.operators.slice(-1);
-  const access = { broker, authorities, password, ...readConnectionOptions(parseConnection(args)) };
+  const access = { broker, authorities, password, ...readConnectionOptions(connection) };
   const signed =
     order && signOrder({ keyId: idOfKey(createPublicKey(key)), replaced: order.replaced }, order.grantKey);
   const text = toText({
@@ -234,11 +251,11 @@ function issue(
   const flags = [
     ...(password === null ? [] : ["password-file"]),
     ...(authorities === fleet.authorities ? [] : ["broker-ca"]),
-    ...["client-cert", "proxy"].filter((flag) => args.has(flag)),
+    ...listAccessFlags(connection),
   ];
   const passwordFile = password === null || fleet.hasServer ? undefined : (givenFile ?? passwordPath(site));
   const isWritten = passwordFile !== undefined && givenFile === undefined;
-  const boxes = readBoxesFlag(args) ?? fleet.sites[site]?.boxes;
+  const boxes = options.boxes ?? fleet.sites[site]?.boxes;
   return {
     site,
     entry: {
@@ -253,6 +270,11 @@ function issue(
     passwordFile,
     repositories: repositoryKeys.map(({ id }) => id),
   };
+}
+
+/** Returns the names under which `fleet.json` records that a site needs a certificate or a proxy. */
+function listAccessFlags({ certificateFiles, proxy }: Connection): readonly string[] {
+  return [...(certificateFiles ? ["client-cert"] : []), ...(proxy ? ["proxy"] : [])];
 }
 
 /** Writes `fleet.json` last, so that it never lists a site that lacks its credentials or cannot log in. */

@@ -1,4 +1,4 @@
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
 import { HA_VOTERS } from "../../core/placement/plan/choose-members.ts";
 import type { FleetReport } from "../../protocol/reports/report-format.ts";
@@ -11,15 +11,6 @@ import { FLEET_FILE, type Fleet } from "../../server/fleet/fleet-file.ts";
  */
 
 export const DEFAULT_BOXES = HA_VOTERS;
-
-export function boxesFlag(doc: string): FlagSpec {
-  return { name: "boxes", placeholder: "NUMBER", doc };
-}
-
-/** Returns undefined if `--boxes` was not given. Throws a `UsageError` if it is invalid. */
-export function readBoxesFlag(args: ParsedArguments): number | undefined {
-  return args.has("boxes") ? parseBoxes(args.text("boxes"), "--boxes") : undefined;
-}
 
 /** Returns the size with which the site was enrolled, or a larger one if `report` shows that it has grown. Throws a `UsageError`. */
 export function sizeOfSite(
@@ -35,7 +26,7 @@ export function sizeOfSite(
   return Math.max(enrolled, Math.min(report?.boxes.length ?? 0, DEFAULT_BOXES));
 }
 
-function parseBoxes(found: unknown, source: string): number {
+export function parseBoxes(found: unknown, source: string): number {
   const { kind } = SETTINGS.bootstrapExpect;
   const boxes = kind.parse(found);
   if (boxes === undefined)

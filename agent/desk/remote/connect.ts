@@ -1,43 +1,43 @@
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { createServer, type IncomingMessage, request, type ServerResponse } from "node:http";
+import { createServer, type IncomingMessage, type ServerResponse, request as sendRequest } from "node:http";
 import { pipeline } from "node:stream/promises";
-import { type FlagSpec, type ParsedArguments, printResult } from "../../cli/command.ts";
+import type { Output } from "../../cli/command.ts";
 import { isSameSecret, parseAuthorization } from "../../core/security/access-tokens.ts";
 import { responseTo } from "../../platform/async/http-response.ts";
 import { publicCode } from "../../platform/errors.ts";
 import { formatUrl, listenOn } from "../../platform/listen.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { parseConnection } from "../../server/fleet/connection-flags.ts";
 import { knownFleet, knownSite } from "../../server/fleet/fleet-file.ts";
+import type { Connection } from "../../server/fleet/with-broker.ts";
 import { LOOPBACK, withKubernetesProxy } from "./kubernetes-proxy.ts";
-import { NODE_FLAG } from "./run-at-sites.ts";
+
 import { Site } from "./site.ts";
 import { withTunnels } from "./tunnel-client.ts";
 
 const TOKEN_IN_URL = /\/\?token=([\w-]*)$/;
 
-export const CONNECT_FLAGS: readonly FlagSpec[] = [
-  NODE_FLAG,
-  {
-    name: "ssh",
-    placeholder: "BOX",
-    doc: "only connect standard input and output to this box's SSH server, as a ProxyCommand",
-  },
-];
+export interface ConnectRequest {
+  readonly connection: Connection;
+  readonly site: string;
+  /** Null for the box that holds the uplink. */
+  readonly node: string | null;
+  /** With this, only standard input and output are connected, to this box's SSH server. */
+  readonly sshBox: string | undefined;
+}
 
 /** Serves a site's API and Kubernetes on loopback ports until the process is stopped. Rejects if the broker closes the connection. */
-export function connect(args: ParsedArguments): Promise<void> {
-  const name = knownSite(knownFleet(), args.operand);
-  return withTunnels(parseConnection(args), async (client) => {
+export function connect(request: ConnectRequest, print: (output: Output) => void): Promise<void> {
+  const name = knownSite(knownFleet(), request.site);
+  return withTunnels(request.connection, async (client) => {
     await client.follow([name]);
-    const box = args.text("ssh");
+    const box = request.sshBox;
     // The host name ends in the site's id, so that ssh keeps the host keys of different sites apart.
     if (box !== undefined)
       return proxySsh(
         new Site(client, name, box.endsWith(`.${name}`) ? box.slice(0, -name.length - 1) : box),
       );
-    const site = await new Site(client, name, args.text("node") ?? null).prepare("api");
+    const site = await new Site(client, name, request.node).prepare("api");
     const dashboard = await serveApi(site);
     await withKubernetesProxy(
       name,
@@ -52,7 +52,7 @@ export function connect(args: ParsedArguments): Promise<void> {
           `Kubernetes   export KUBECONFIG=${kubeconfig}`,
           `SSH          ssh -o ProxyCommand='${proxyCommand}' root@BOX.${name}    # in this directory`,
         ];
-        printResult(args, { dashboard, kubeconfig, proxyCommand }, lines);
+        print({ result: { dashboard, kubeconfig, proxyCommand }, text: lines });
         await client.broker.closed;
         throw new TrivetError("broker-unreachable", "The broker has closed the connection. Connect again.");
       },
@@ -92,7 +92,7 @@ async function forward({ agent }: Site, incoming: IncomingMessage, outgoing: Ser
     connection: _connection,
     ...headers
   } = incoming.headers;
-  const sent = request({
+  const sent = sendRequest({
     agent,
     method: incoming.method,
     path: incoming.url?.replace(TOKEN_IN_URL, "/"),

@@ -1,6 +1,6 @@
 import { readClusterKey } from "../../cli/agent-settings.ts";
-import { type ParsedArguments, printNote, printResult } from "../../cli/command.ts";
-import { askToType, canAsk, LOCKED_OUT } from "../../cli/confirm.ts";
+import { type Output, printNote } from "../../cli/command.ts";
+import { askToType, LOCKED_OUT } from "../../cli/confirm.ts";
 import { hexKeyId } from "../../core/security/keys/cluster-keys.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { type FleetDocument, isSealedValue } from "../../protocol/documents/fleet-document.ts";
@@ -10,18 +10,24 @@ import { openReport } from "../../protocol/reports/report-format.ts";
 import { FLEET_FILE, knownFleet, knownSite } from "../../server/fleet/fleet-file.ts";
 import { type Connection, withBroker } from "../../server/fleet/with-broker.ts";
 import { isRetiredKey, retireClusterKey, sitePaths } from "../fleet/directory/secrets.ts";
-import { replaceCredentials } from "../fleet/enrol.ts";
+import { type RekeySiteRequest, replaceCredentials } from "../fleet/enrol.ts";
 import { fetchClusterKey } from "./site.ts";
-import { readTheft } from "./theft.ts";
+import { readTheft, type TheftRequest } from "./theft.ts";
 
-/** The command's flags describe the site's connection to the broker, so the operator's has only its defaults. */
+/** The request has the site's connection to the broker, so the operator's has only its defaults. */
 const OWN_CONNECTION: Connection = {};
 
+export interface StolenRequest extends RekeySiteRequest {
+  readonly theft: TheftRequest;
+  /** True to have the user type the site's id before anything changes. */
+  readonly asksFirst: boolean;
+}
+
 /** Disables a site's credentials, and makes new ones for its next card. It needs no answer from the site. */
-export async function stolen(args: ParsedArguments): Promise<void> {
-  const site = args.operand;
+export async function stolen(request: StolenRequest): Promise<Output> {
+  const { site } = request;
   knownSite(knownFleet(), site);
-  const { theft, staying } = await readTheft(args, site);
+  const { theft, staying } = await readTheft(request.theft, site);
   const since = new Date(theft.sinceMs).toISOString();
   const kept = staying.join(", ") || "no box";
 
@@ -29,13 +35,13 @@ export async function stolen(args: ParsedArguments): Promise<void> {
   const warning = published?.report && (await checkClusterKey(site, published.report.clusterKey));
   printNote(LOCKED_OUT);
   if (warning) printNote(`Warning: ${warning}`);
-  if (canAsk(args))
+  if (request.asksFirst)
     await askToType(
       `Site ${site} will be offline until a box with a new card is plugged in. Besides that box, it will keep only ${kept}.`,
       "site id",
       site,
     );
-  const { file, passwordFile, steps } = await replaceCredentials(args, site, theft);
+  const { file, passwordFile, steps } = await replaceCredentials(request, theft);
   await retireClusterKey(site);
   const sealed = published && listSealed(published.documents, site);
   const lines = [
@@ -62,7 +68,7 @@ export async function stolen(args: ParsedArguments): Promise<void> {
         : ["No published value is sealed for this site."]),
     ...(sealed ?? []).map((place) => `    ${place}`),
   ];
-  printResult(args, { site, ...theft, file, passwordFile, sealed }, lines);
+  return { result: { site, ...theft, file, passwordFile, sealed }, text: lines };
 }
 
 /**

@@ -1,5 +1,5 @@
 import { isDeepStrictEqual } from "node:util";
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import { Scope } from "../../platform/async/scope.ts";
 import { systemClock as clock } from "../../platform/clock.ts";
@@ -8,12 +8,11 @@ import { isTrivetError } from "../../platform/trivet-error.ts";
 import { sitePercentile } from "../../protocol/documents/desired-state.ts";
 import { formatKeyLine } from "../../protocol/keys/signature.ts";
 import type { Database } from "../database/database.ts";
-import { MESSAGE_DAYS, OfficeStore } from "../database/office-store.ts";
-import { DEFAULT_FILE, openSqliteFile } from "../database/sqlite-file.ts";
-import { parseConnection } from "../fleet/connection-flags.ts";
+import { OfficeStore } from "../database/office-store.ts";
+import { openSqliteFile } from "../database/sqlite-file.ts";
 import { type Fleet, knownFleet, readFleet } from "../fleet/fleet-file.ts";
 import { COLLECTOR_KEY } from "../fleet/secret-files.ts";
-import { withBrokerAs } from "../fleet/with-broker.ts";
+import { type Connection, withBrokerAs } from "../fleet/with-broker.ts";
 import { AppDocuments } from "./app-documents.ts";
 import { Collector } from "./collector.ts";
 import { databaseSink, linesSink } from "./sink.ts";
@@ -24,33 +23,30 @@ const RECONNECT_MS = 2_000;
 /** How often to check whether sites have been enrolled or rekeyed. */
 const RELOAD_MS = 5_000;
 const MIB = 1024 * 1024;
-const QUOTA_MIB = 500;
 
-export const QUOTA_FLAG: FlagSpec = {
-  name: "site-quota",
-  placeholder: "MIB",
-  doc: `how many MiB one site may add to the database in a day (default ${QUOTA_MIB})`,
-};
-
-export const MESSAGE_DAYS_FLAG: FlagSpec = {
-  name: "message-days",
-  placeholder: "DAYS",
-  doc: `how many days to keep the sites' messages, at least ${MESSAGE_DAYS.min}; the tables' rows stay (default ${MESSAGE_DAYS.usual})`,
-};
-
-/** Returns the database that `--into` or the environment names, if any. */
-export function readInto(args: ParsedArguments): string | undefined {
-  return args.text("into") ?? (process.env["TRIVET_FLEET_INTO"] || undefined);
+export interface CollectRequest {
+  readonly connection: Connection;
+  /** The collector's key, unless that is the one in `secrets/`. */
+  readonly keyFile: string | undefined;
+  /** The sites are split into `count` parts, and this collector serves the `nth`, counted from 1. */
+  readonly part: { readonly nth: number; readonly count: number };
+  /** How much one site may add to the database in a day. */
+  readonly quotaMib: number;
+  readonly messageDays: number;
+  /** A PostgreSQL URL, an SQLite file, or `-` for JSON lines. */
+  readonly into: string;
+  /** Where to serve the page, or `off`. */
+  readonly address: string | undefined;
+  readonly tokenFile: string | undefined;
 }
 
 /** Runs `trivet fleet collect` until it is killed. It reconnects if the broker fails, or if `fleet.json` changes. */
-export async function collect(args: ParsedArguments): Promise<void> {
-  const key = COLLECTOR_KEY.read(args.text(COLLECTOR_KEY.name));
-  const isOwn = parsePart(args.text("part") ?? "1/1");
+export async function collect(request: CollectRequest): Promise<void> {
+  const { connection, part, messageDays, into } = request;
+  const key = COLLECTOR_KEY.read(request.keyFile);
+  const isOwn = (percentile: number): boolean => Math.floor((percentile * part.count) / 100) === part.nth - 1;
   const { fleet: name } = knownFleet();
-  const bytesPerDay = MIB * readAmount(args, QUOTA_FLAG, { usual: QUOTA_MIB, min: 1 });
-  const messageDays = readAmount(args, MESSAGE_DAYS_FLAG, MESSAGE_DAYS);
-  const into = readInto(args) ?? DEFAULT_FILE;
+  const bytesPerDay = MIB * request.quotaMib;
   const database = into === "-" ? null : await openDatabase(into);
   const store = database && new OfficeStore(database, name, clock, messageDays);
   const sink = store === null ? linesSink() : databaseSink(store);
@@ -68,18 +64,18 @@ export async function collect(args: ParsedArguments): Promise<void> {
   await sink.writeBatches([]).catch((error: unknown) => {
     if (!isTrivetError(error, "database-unavailable")) throw error;
   });
-  const address = args.text("http") ?? (store === null ? "off" : DEFAULT_ADDRESS);
+  const address = request.address ?? (store === null ? "off" : DEFAULT_ADDRESS);
   const page =
     address === "off"
       ? null
-      : await serveWeb(address, args, {
+      : await serveWeb(address, request.tokenFile, {
           store,
           collector: () => collector,
           apps: () => apps?.all ?? new Map(),
         });
 
   const session = (): Promise<void> =>
-    withBrokerAs("collector", parseConnection(args), async (broker, { fleet }) => {
+    withBrokerAs("collector", connection, async (broker, { fleet }) => {
       const sites = broker.sites.filter((site) => isOwn(sitePercentile(fleet, site)));
       const scope = new Scope(clock, (reason) =>
         logger.log("error", "The collector has failed.", { reason }),
@@ -122,22 +118,6 @@ export async function collect(args: ParsedArguments): Promise<void> {
 function whenChanged(scope: Scope, known: Fleet): Promise<void> {
   return new Promise((resolve) =>
     scope.every(RELOAD_MS, () => (isDeepStrictEqual(readFleet(), known) ? undefined : resolve())),
-  );
-}
-
-/** Parses `--part N/COUNT`. Returns a predicate that takes a site's `sitePercentile` and is true if the site belongs to part N. */
-function parsePart(text: string): (percentile: number) => boolean {
-  const [nth = 0, count = 0] = /^\d+\/\d+$/.test(text) ? text.split("/").map(Number) : [];
-  if (nth < 1 || nth > count)
-    throw new UsageError(`--part: found ${JSON.stringify(text)}, but it must be like 2/4`);
-  return (percentile) => Math.floor((percentile * count) / 100) === nth - 1;
-}
-
-function readAmount(args: ParsedArguments, { name }: FlagSpec, { usual, min }: typeof MESSAGE_DAYS): number {
-  const text = args.text(name) ?? `${usual}`;
-  if (/^[1-9]\d{0,8}$/.test(text) && Number(text) >= min) return Number(text);
-  throw new UsageError(
-    `--${name}: found ${JSON.stringify(text)}, but it must be a whole number of at least ${min}`,
   );
 }
 

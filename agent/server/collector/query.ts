@@ -1,30 +1,25 @@
 import { existsSync } from "node:fs";
 import type { DatabaseSync } from "node:sqlite";
-import { EXIT_CODE, type FlagSpec, type ParsedArguments, parseChoice } from "../../cli/command.ts";
 import { printAll } from "../../cli/sql/sql-shell.ts";
-import { SQL_MODES, type SqlResult } from "../../cli/sql-mode.ts";
+import type { SQL_MODES, SqlResult } from "../../cli/sql-mode.ts";
 import { DEFAULT_FILE, readSqliteFile } from "../database/sqlite-file.ts";
 import { maybeBecomeService } from "./service.ts";
 
 const ROWS_AT_ONCE = 2_000;
 
-export const QUERY_FLAGS: readonly FlagSpec[] = [
-  {
-    name: "file",
-    placeholder: "FILE",
-    doc: `the collector's SQLite file (default ${DEFAULT_FILE}, or else that of the installed service)`,
-  },
-  { name: "mode", placeholder: SQL_MODES.join("|"), doc: "output format (default table)" },
-];
+export interface QueryRequest {
+  readonly sql: string;
+  /** The default is the file in this directory, or else that of the installed service. */
+  readonly file: string | undefined;
+  readonly mode: (typeof SQL_MODES)[number];
+}
 
 /** Runs `trivet fleet sql`. */
-export async function query(args: ParsedArguments): Promise<number> {
-  const mode = parseChoice(args, "mode", SQL_MODES) ?? "table";
-  if (!args.has("file") && !existsSync(DEFAULT_FILE)) maybeBecomeService();
-  await readSqliteFile(args.text("file") ?? DEFAULT_FILE, (file) =>
-    printAll(readResults(file, args.operand), mode),
+export async function query(request: QueryRequest): Promise<void> {
+  if (request.file === undefined && !existsSync(DEFAULT_FILE)) maybeBecomeService();
+  await readSqliteFile(request.file ?? DEFAULT_FILE, (file) =>
+    printAll(readResults(file, request.sql), request.mode),
   );
-  return EXIT_CODE.done;
 }
 
 /** Yields the rows of a query in one or more batches. */

@@ -2,7 +2,7 @@ import { existsSync } from "node:fs";
 import { mkdir, rename, rm, symlink } from "node:fs/promises";
 import { join, resolve } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
-import { type FlagSpec, type ParsedArguments, printLines, UsageError } from "../../cli/command.ts";
+import { printLines, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
@@ -12,15 +12,14 @@ import { FLEET_FILE, knownFleet } from "../fleet/fleet-file.ts";
 import { PUBLISHED } from "../fleet/published.ts";
 import { COLLECTOR_KEY, passwordPath, SECRETS } from "../fleet/secret-files.ts";
 import { commandLine, run } from "../systemd.ts";
-import { readInto } from "./collect.ts";
 
 /**
  * The collector parses what any site sends, so it must not run as the user who has the signing keys. As a service, it has a user of its
  * own, and a fleet directory of its own with only its key and its password.
  */
-const NAME = "trivet-collector";
-const CONFIG = `/etc/${NAME}`;
-const STATE = `/var/lib/${NAME}`;
+export const SERVICE_NAME = "trivet-collector";
+const CONFIG = `/etc/${SERVICE_NAME}`;
+const STATE = `/var/lib/${SERVICE_NAME}`;
 const UNITS = "/etc/systemd/system";
 /** The package trivet-node installs it. */
 const NODE = "/usr/lib/trivet-node/node";
@@ -29,26 +28,30 @@ const SETTINGS = join(CONFIG, "flags.json");
 /** The flags that name a file. The service gets a copy. */
 const FILE_FLAGS = ["token-file", "broker-ca", "client-cert", "client-key"];
 const PLAIN_FLAGS = ["http", "part", "site-quota", "message-days", "proxy"];
+/** The flags of `trivet fleet collect` that the service takes over. */
+export const SERVICE_FLAGS = [...FILE_FLAGS, ...PLAIN_FLAGS, "into", "broker"];
 /** The service counts as started if it is still running after this time. */
 const START_MS = 5_000;
 
 /** The values of the service's flags. A flag that names a file has that file's text. */
 type Settings = Readonly<Record<string, string>>;
 
-export const INSTALL_FLAG: FlagSpec = {
-  name: "install",
-  doc: `as root: run it with these flags as the systemd service ${NAME}, whose user cannot read your other keys`,
-};
+export interface InstallRequest {
+  /** The collector's key, unless that is the one in `secrets/`. */
+  readonly keyFile: string | undefined;
+  /** The values of those `SERVICE_FLAGS` that were given. They stay text, because the service parses them together with its earlier ones. */
+  readonly flags: ReadonlyMap<string, string>;
+}
 
 /** Installs the service, or updates its flags and keys, and starts it. Rejects with a `UsageError` or `command-failed`. */
-export async function installService(args: ParsedArguments): Promise<void> {
+export async function installService(request: InstallRequest): Promise<void> {
   if (process.getuid?.() !== 0 || !existsSync("/run/systemd/system"))
     throw new UsageError("--install needs systemd, and must run as root. Put sudo before the command");
   if (!existsSync(NODE))
     throw new UsageError("The service runs on the package trivet-node. Install that from Trivet's release");
   const { fleet } = knownFleet();
-  COLLECTOR_KEY.read(args.text(COLLECTOR_KEY.name));
-  const settings = readSettings(args);
+  COLLECTOR_KEY.read(request.keyFile);
+  const settings = readSettings(request.flags);
   if (settings["into"]?.includes("://") === false)
     throw new UsageError(
       `With --install, --into must be a postgres:// URL. Without it, the service uses ${DATABASE}`,
@@ -59,23 +62,27 @@ export async function installService(args: ParsedArguments): Promise<void> {
       `This machine runs the collector of another fleet. To replace that one, remove ${CONFIG} and ${STATE} first`,
     );
 
-  await replaceFileAt(`/usr/lib/sysusers.d/${NAME}.conf`, `u ${NAME} - "Trivet collector" ${STATE}\n`, 0o644);
-  await run("systemd-sysusers", `${NAME}.conf`);
+  await replaceFileAt(
+    `/usr/lib/sysusers.d/${SERVICE_NAME}.conf`,
+    `u ${SERVICE_NAME} - "Trivet collector" ${STATE}\n`,
+    0o644,
+  );
+  await run("systemd-sysusers", `${SERVICE_NAME}.conf`);
   const isMoved = await adoptDatabase();
-  await writeConfig(args, settings);
+  await writeConfig(request.keyFile, settings);
   const flags = [
     ...FILE_FLAGS.filter((name) => name in settings).map((name) => `--${name}=${SECRETS}/${name}`),
     ...PLAIN_FLAGS.filter((name) => name in settings).map((name) => `--${name}=${settings[name]}`),
   ];
-  await replaceFileAt(`${UNITS}/${NAME}.service`, collectorUnit(fleet, flags), 0o644);
-  await replaceFileAt(`${UNITS}/${NAME}-sync.service`, syncUnit(fleet), 0o644);
+  await replaceFileAt(`${UNITS}/${SERVICE_NAME}.service`, collectorUnit(fleet, flags), 0o644);
+  await replaceFileAt(`${UNITS}/${SERVICE_NAME}-sync.service`, syncUnit(fleet), 0o644);
   await start();
   printLines([
     ...(isMoved
       ? [`Moved the data to ${settings["into"] ? STATE : DATABASE}. You can delete ${DEFAULT_FILE}.old.`]
       : []),
-    `The collector is running as the user ${NAME}, and writes to ${settings["into"] ? "PostgreSQL" : DATABASE}.`,
-    `To read its log, run: sudo journalctl -u ${NAME}`,
+    `The collector is running as the user ${SERVICE_NAME}, and writes to ${settings["into"] ? "PostgreSQL" : DATABASE}.`,
+    `To read its log, run: sudo journalctl -u ${SERVICE_NAME}`,
   ]);
 }
 
@@ -86,25 +93,25 @@ export async function installService(args: ParsedArguments): Promise<void> {
 export function maybeBecomeService(): void {
   if (!existsSync(STATE)) return;
   if (process.getuid?.() !== 0)
-    throw new UsageError(`${DATABASE} belongs to the service ${NAME}. Put sudo before the command`);
+    throw new UsageError(`${DATABASE} belongs to the service ${SERVICE_NAME}. Put sudo before the command`);
   if (!existsSync(DATABASE)) return;
   process.chdir(STATE);
   process.setgroups?.([]);
-  process.setgid?.(NAME);
-  process.setuid?.(NAME);
+  process.setgid?.(SERVICE_NAME);
+  process.setuid?.(SERVICE_NAME);
 }
 
 /** Flags that are left out keep their values. Otherwise a new key could switch the service from PostgreSQL to an empty file. */
-function readSettings(args: ParsedArguments): Settings {
-  const given = [...FILE_FLAGS, ...PLAIN_FLAGS, "into", "broker"].flatMap((name) => {
-    const value = name === "into" ? readInto(args) : args.text(name);
-    return value === undefined ? [] : [[name, FILE_FLAGS.includes(name) ? readTextFile(value) : value]];
-  });
+function readSettings(flags: InstallRequest["flags"]): Settings {
+  const given = Array.from(flags, ([name, value]) => [
+    name,
+    FILE_FLAGS.includes(name) ? readTextFile(value) : value,
+  ]);
   return { ...(existsSync(SETTINGS) && JSON.parse(readTextFile(SETTINGS))), ...Object.fromEntries(given) };
 }
 
 /** Root owns this directory, so the service can change none of it. */
-async function writeConfig(args: ParsedArguments, settings: Settings): Promise<void> {
+async function writeConfig(keyFile: string | undefined, settings: Settings): Promise<void> {
   const password = passwordPath("collector");
   const variables = {
     TRIVET_FLEET_INTO: settings["into"] ?? DATABASE,
@@ -112,7 +119,7 @@ async function writeConfig(args: ParsedArguments, settings: Settings): Promise<v
   };
   const files = {
     [FLEET_FILE]: readTextFile(FLEET_FILE),
-    [COLLECTOR_KEY.defaultPath]: readTextFile(args.text(COLLECTOR_KEY.name) ?? COLLECTOR_KEY.defaultPath),
+    [COLLECTOR_KEY.defaultPath]: readTextFile(keyFile ?? COLLECTOR_KEY.defaultPath),
     ...(existsSync(password) && { [password]: readTextFile(password) }),
     ...Object.fromEntries(
       FILE_FLAGS.filter((name) => name in settings).map((name) => [`${SECRETS}/${name}`, settings[name]]),
@@ -127,7 +134,7 @@ async function writeConfig(args: ParsedArguments, settings: Settings): Promise<v
   await replaceFileAt(SETTINGS, JSON.stringify(settings), 0o600);
   await rm(join(CONFIG, PUBLISHED), { force: true });
   await symlink(join(STATE, PUBLISHED), join(CONFIG, PUBLISHED));
-  await run("chgrp", "--recursive", NAME, CONFIG);
+  await run("chgrp", "--recursive", SERVICE_NAME, CONFIG);
   await run("chmod", "--recursive", "g+rX", CONFIG);
 }
 
@@ -141,7 +148,7 @@ async function adoptDatabase(): Promise<boolean> {
   await readSqliteFile(DEFAULT_FILE, async (file) =>
     file.exec(`VACUUM INTO ${quoteText(join(unfinished, DEFAULT_FILE))}`),
   );
-  await run("chown", "--recursive", `${NAME}:`, unfinished);
+  await run("chown", "--recursive", `${SERVICE_NAME}:`, unfinished);
   await rename(unfinished, STATE);
   await adopted.retire();
   return true;
@@ -149,16 +156,16 @@ async function adoptDatabase(): Promise<boolean> {
 
 async function start(): Promise<void> {
   await run("systemctl", "daemon-reload");
-  await run("systemctl", "enable", NAME);
+  await run("systemctl", "enable", SERVICE_NAME);
   // If this fails, the log below says why.
-  await run("systemctl", "restart", NAME, `${NAME}-sync`).catch(() => undefined);
+  await run("systemctl", "restart", SERVICE_NAME, `${SERVICE_NAME}-sync`).catch(() => undefined);
   await delay(START_MS);
-  const state = await run("systemctl", "show", "--property=SubState,NRestarts", NAME);
+  const state = await run("systemctl", "show", "--property=SubState,NRestarts", SERVICE_NAME);
   if (/^SubState=running$/m.test(state) && /^NRestarts=0$/m.test(state)) return;
-  const log = await run("journalctl", "--no-pager", "--lines=10", `--unit=${NAME}`);
+  const log = await run("journalctl", "--no-pager", "--lines=10", `--unit=${SERVICE_NAME}`);
   throw new TrivetError(
     "command-failed",
-    `${log}${NAME} does not start. Stop any collector that you have started by hand, and check that Trivet is not in a home directory. Then run this command again.`,
+    `${log}${SERVICE_NAME} does not start. Stop any collector that you have started by hand, and check that Trivet is not in a home directory. Then run this command again.`,
   );
 }
 
@@ -166,15 +173,15 @@ function collectorUnit(fleet: string, flags: readonly string[]): string {
   return `[Unit]
 Description=Collector of the Trivet fleet ${fleet}
 After=network.target
-Wants=${NAME}-sync.service
+Wants=${SERVICE_NAME}-sync.service
 StartLimitIntervalSec=0
 
 [Service]
 Type=exec
-User=${NAME}
+User=${SERVICE_NAME}
 WorkingDirectory=${CONFIG}
 EnvironmentFile=${CONFIG}/environment
-StateDirectory=${NAME} ${NAME}/${PUBLISHED}
+StateDirectory=${SERVICE_NAME} ${SERVICE_NAME}/${PUBLISHED}
 StateDirectoryMode=0700
 ExecStart=${commandLine(NODE, process.argv[1] ?? "", "fleet", "collect", ...flags)}
 Restart=always
@@ -194,11 +201,11 @@ WantedBy=multi-user.target
 
 /** A path unit would miss a change that is made while the previous one is being copied. */
 function syncUnit(fleet: string): string {
-  const copy = `install --group=${NAME} --mode=640 "$1" "$2.new" && mv "$2.new" "$2"`;
+  const copy = `install --group=${SERVICE_NAME} --mode=640 "$1" "$2.new" && mv "$2.new" "$2"`;
   const loop = `while sleep 2; do cmp --silent "$1" "$2" || { ${copy}; }; done`;
   return `[Unit]
 Description=Passes new sites of the Trivet fleet ${fleet} on to its collector
-PartOf=${NAME}.service
+PartOf=${SERVICE_NAME}.service
 
 [Service]
 ExecStart=${commandLine("/bin/sh", "-c", loop, "sh", resolve(FLEET_FILE), join(CONFIG, FLEET_FILE))}

@@ -1,6 +1,6 @@
 import { readFile } from "node:fs/promises";
 import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
-import { type FlagSpec, type ParsedArguments, UsageError } from "../../cli/command.ts";
+import { UsageError } from "../../cli/command.ts";
 import { isLoopbackHost, listenAddress } from "../../core/config/setting-kind.ts";
 import { isSameSecret, parseAuthorization } from "../../core/security/access-tokens.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
@@ -21,11 +21,6 @@ import { readPassword } from "../fleet/secret-files.ts";
 import type { Collector } from "./collector.ts";
 
 export const DEFAULT_ADDRESS = "127.0.0.1:4100";
-export const TOKEN_FILE: FlagSpec = {
-  name: "token-file",
-  placeholder: "FILE",
-  doc: "a file with the token for the collector's page, which is required unless that is on loopback",
-};
 /** `trivet fleet verify` sends this header. A browser cannot send it from another site's page. */
 export const COMMAND_HEADER = "trivet-command";
 
@@ -49,10 +44,14 @@ interface Served {
 }
 
 /** Serves head office's page, its JSON and the metrics at `address`. Resolves with the URL. Rejects with a `UsageError` or a `ListenError`. */
-export async function serveWeb(address: string, args: ParsedArguments, served: Served): Promise<string> {
+export async function serveWeb(
+  address: string,
+  tokenFile: string | undefined,
+  served: Served,
+): Promise<string> {
   const listen = listenAddress.parse(address);
   if (listen === undefined) throw new UsageError(`--http: ${listenAddress.allowed}`);
-  const token = readToken(args);
+  const token = readToken(tokenFile);
   if (token === null && !isLoopbackHost(listen.host))
     throw new UsageError(
       `--http ${address} is not on loopback, so it needs --token-file FILE. To make a token, run: trivet key create > secrets/page.token`,
@@ -76,9 +75,8 @@ export async function serveWeb(address: string, args: ParsedArguments, served: S
   return formatUrl("http", listen.host, await listenOn(server.unref(), listen, "--http"));
 }
 
-/** Returns null without `--token-file`. Throws a `UsageError` if the token is too short. */
-export function readToken(args: ParsedArguments): string | null {
-  const path = args.text(TOKEN_FILE.name);
+/** Returns null without a file. Throws a `UsageError` if the token is too short. */
+export function readToken(path: string | undefined): string | null {
   const token = path === undefined ? null : readPassword(path);
   if (token === null || token.length >= TOKEN_LENGTH_MIN) return token;
   throw new UsageError(`The token in ${path} must have at least ${TOKEN_LENGTH_MIN} characters`);

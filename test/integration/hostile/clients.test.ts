@@ -3,12 +3,11 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { type Test, t } from "tap";
 import { getApi } from "../../../agent/cli/api-client.ts";
-import { parseArguments } from "../../../agent/cli/command.ts";
 import { BrokerClient } from "../../../agent/core/bus/broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic } from "../../../agent/core/bus/topics.ts";
 import { requestUnauthenticated } from "../../../agent/core/bus/unauthenticated-request.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
-import { COLLECTOR_FLAGS, callCollector } from "../../../agent/desk/collector/call-collector.ts";
+import { callCollector } from "../../../agent/desk/collector/call-collector.ts";
 import { Repository } from "../../../agent/desk/fleet/registry.ts";
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import type { BrokerAccess } from "../../../agent/protocol/link/broker-stream.ts";
@@ -214,14 +213,13 @@ survives("the TLS handshake of that client", TLS, command("https"));
 t.test("an endless body ends a command with the server's name and the limit", async (t) => {
   const endless = async (status: number): Promise<string> =>
     `http://${(await serve(t, [flood(`HTTP/1.1 ${status} No\r\n\r\n`, "x")])).host}`;
-  const argumentsOf = (...words: readonly string[]) => parseArguments({ flags: COLLECTOR_FLAGS }, words, "");
   for (const status of [200, 401, 404, 500]) {
     const fleet = { registry: await endless(status), authorities: null } as Fleet;
     await t.rejects(new Repository(fleet, "software/artifacts", null, {}).listTags(), {
       code: "command-failed",
       message: /^Cannot use the registry .* exceeds .*\d+ bytes/,
     });
-    await t.rejects(callCollector(argumentsOf("--collector", await endless(status)), "GET", "api/site"), {
+    await t.rejects(callCollector({ url: await endless(status), token: null }, "GET", "api/site"), {
       code: "command-failed",
       message: /the collector at .* exceeds \d+ bytes/,
     });
