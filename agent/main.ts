@@ -30,7 +30,7 @@ async function run(invocation: Invocation, leading: readonly string[]): Promise<
   const showsAll = isHelp && rest.join() === "--all";
   if (!showsAll) assertKnownCommand(invocation);
   if ("run" in command && !isHelp && isForSite(command, leading, rest)) {
-    const { runAtSites } = await import("./desk/remote/run-at-sites.ts");
+    const { runAtSites } = await import("./desk/commands/run-at-sites.ts");
     return (await runAtSites(command, leading, rest, path)) ?? EXIT_CODE.done;
   }
   if ("run" in command && !isHelp) {

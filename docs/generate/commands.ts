@@ -11,8 +11,8 @@ import {
 } from "../../agent/cli/command.ts";
 import { formatSynopsis } from "../../agent/cli/help-text.ts";
 import { SECTIONS } from "../../agent/commands.ts";
-import { REMOTE_FLAGS } from "../../agent/desk/remote/run-at-sites.ts";
-import { LOGIN_FLAGS } from "../../agent/server/fleet/connection-flags.ts";
+import { LOGIN_FLAGS } from "../../agent/desk/commands/connection-flags.ts";
+import { REMOTE_FLAGS } from "../../agent/desk/commands/run-at-sites.ts";
 import { code, codeBlock, joinPage, sentence } from "./markdown.ts";
 import { markdownTable, type ReferencePage } from "./page.ts";
 

@@ -11,7 +11,6 @@ import { durationFlag } from "../../cli/duration-flag.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { APP_ROLES } from "../../protocol/apps/catalog.ts";
 import { ARCHITECTURES } from "../../protocol/artifacts/artifact-policy.ts";
-import { BROKER_FLAGS, parseConnection, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
 import {
   bump,
   type ChangeRequest,
@@ -27,6 +26,7 @@ import type { ShipRequest } from "../apps/ship.ts";
 import { history, list, type StatusRequest, status, watch } from "../apps/show.ts";
 import { SITE_VALUES_FILE } from "../apps/source.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
+import { BROKER_FLAGS, parseConnection, REGISTRY_LOGIN_FLAG } from "./connection-flags.ts";
 import { exclusiveHandler, handler, printOutput } from "./handler.ts";
 import { DEADLINE, parseRunLimits, parseShares, RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
 

@@ -5,11 +5,11 @@ import {
   type ParsedArguments,
   UsageError,
 } from "../../cli/command.ts";
-import { LOGIN_FLAGS, parseConnection } from "../../server/fleet/connection-flags.ts";
 import type { NetworkOptions } from "../card/network.ts";
 import { type CardRequest, prepareCard } from "../card/prepare-card.ts";
 import { DEFAULT_BOXES } from "../fleet/site-size.ts";
 import { boxesFlag, parseBoxesFlag } from "./boxes-flag.ts";
+import { LOGIN_FLAGS, parseConnection } from "./connection-flags.ts";
 import { handler } from "./handler.ts";
 
 const NETWORK_FLAGS: readonly FlagSpec[] = [

@@ -20,10 +20,10 @@ import { DEFAULT_ADDRESS, readToken } from "../../server/collector/web-server.ts
 import { MESSAGE_DAYS } from "../../server/database/office-store.ts";
 import { ANSWERS } from "../../server/database/rows/doubles.ts";
 import { DEFAULT_FILE } from "../../server/database/sqlite-file.ts";
-import { LOGIN_FLAGS, parseConnection } from "../../server/fleet/connection-flags.ts";
 import { COLLECTOR_KEY } from "../../server/fleet/secret-files.ts";
 import type { CollectorAddress } from "../collector/call-collector.ts";
 import { type VerifyRequest, verify } from "../collector/verify.ts";
+import { LOGIN_FLAGS, parseConnection } from "./connection-flags.ts";
 import { handler } from "./handler.ts";
 
 /** The subcommands of `trivet fleet` that run the collector, or ask it. */

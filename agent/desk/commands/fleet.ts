@@ -12,7 +12,6 @@ import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.
 import { formatUrl } from "../../platform/listen.ts";
 import { withoutBrackets } from "../../platform/text/text.ts";
 import { parseBrokerUrl } from "../../protocol/link/broker-url.ts";
-import { BROKER_FLAGS, parseConnection, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
 import { parseSiteBroker, readBrokerCa } from "../../server/fleet/with-broker.ts";
 import { type PruneRequest, prune } from "../apps/prune.ts";
 import { DOCUMENT_FILE } from "../fleet/directory/document-file.ts";
@@ -33,6 +32,7 @@ import { type FleetStatusRequest, showSites } from "../fleet/show-sites.ts";
 import { upgrade } from "../fleet/upgrade/upgrade.ts";
 import { REPLACEABLE_KEYS, type RekeyRequest, rekeyFleet } from "../rekey.ts";
 import { collectCommand, queryCommand, verifyCommand } from "./collector.ts";
+import { BROKER_FLAGS, parseConnection, REGISTRY_LOGIN_FLAG } from "./connection-flags.ts";
 import { exclusiveHandler, handler, printOutput } from "./handler.ts";
 
 import { SKIP } from "./rollout.ts";

@@ -11,9 +11,9 @@ import { durationFlag } from "../../cli/duration-flag.ts";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { plainName } from "../../core/config/setting-kind.ts";
 import { ROLES } from "../../core/security/access-tokens.ts";
-import { BROKER_FLAGS, parseConnection } from "../../server/fleet/connection-flags.ts";
 import { FLEET_KEY, GRANT_KEY, OWN_KEY } from "../fleet/directory/secrets.ts";
 import { type GrantRequest, grant, listGrants, type RevokeRequest, revoke } from "../fleet/grants.ts";
+import { BROKER_FLAGS, parseConnection } from "./connection-flags.ts";
 import { exclusiveHandler, printOutput } from "./handler.ts";
 
 const DAYS = durationFlag({

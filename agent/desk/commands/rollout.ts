@@ -6,11 +6,11 @@ import {
   UsageError,
 } from "../../cli/command.ts";
 import { durationFlag } from "../../cli/duration-flag.ts";
-import { BROKER_FLAGS, parseConnection } from "../../server/fleet/connection-flags.ts";
 import { DOCUMENT_FILE } from "../fleet/directory/document-file.ts";
 import { FLEET_KEY } from "../fleet/directory/secrets.ts";
 import { type PrepareRequest, prepare, type StepsRequest } from "../fleet/publish.ts";
 import { type RunLimits, type RunRequest, rollOut, undo } from "../fleet/rollout/rollout-run.ts";
+import { BROKER_FLAGS, parseConnection } from "./connection-flags.ts";
 import { exclusiveHandler, handler } from "./handler.ts";
 
 const SOAK = durationFlag({

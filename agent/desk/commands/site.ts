@@ -16,17 +16,17 @@ import { apisForAdmin, DATA_FLAG } from "../../cli/operator-keys.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { parseDuration, UNIT_MS } from "../../core/config/duration.ts";
 import { HISTORY_DAYS } from "../../server/database/history.ts";
-import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY, parseConnection } from "../../server/fleet/connection-flags.ts";
 import { GRANT_KEY } from "../fleet/directory/secrets.ts";
 import { type EnrolRequest, enrol, type RekeySiteRequest, rekey, type SiteOptions } from "../fleet/enrol.ts";
 import { DEFAULT_BOXES } from "../fleet/site-size.ts";
 import { type ConnectRequest, connect } from "../remote/connect.ts";
-import { NODE_FLAG } from "../remote/run-at-sites.ts";
 import { type StolenRequest, stolen } from "../remote/stolen.ts";
 import { CARD, type TheftRequest } from "../remote/theft.ts";
 import { boxesFlag, parseBoxesFlag } from "./boxes-flag.ts";
 import { COLLECTOR_FLAGS, parseCollectorAddress } from "./collector.ts";
+import { BROKER_CA, BROKER_FLAGS, CLIENT_KEY, parseConnection } from "./connection-flags.ts";
 import { exclusiveHandler, printOutput } from "./handler.ts";
+import { NODE_FLAG } from "./run-at-sites.ts";
 
 /** Flags for the commands that issue a site's credentials. These flags specify how the site connects to the broker. */
 const SITE_FLAGS: readonly FlagSpec[] = [

@@ -9,7 +9,6 @@ import { CSV_FLAGS, parseCsvFormat } from "../../cli/tables/csv-flags.ts";
 import { parse } from "../../core/config/schema.ts";
 import type { List } from "../../protocol/apps/release.ts";
 import { CONDITIONS } from "../../protocol/documents/fleet-document.ts";
-import { BROKER_FLAGS, REGISTRY_LOGIN_FLAG } from "../../server/fleet/connection-flags.ts";
 import { bump, rollBack } from "../apps/deploy.ts";
 import { history, list } from "../apps/show.ts";
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
@@ -34,6 +33,7 @@ import {
   runStatus,
   WATCH_FLAG,
 } from "./app.ts";
+import { BROKER_FLAGS, REGISTRY_LOGIN_FLAG } from "./connection-flags.ts";
 import { exclusiveHandler, handler } from "./handler.ts";
 import { DEADLINE, parseShares, RUN_FLAGS, SKIP } from "./rollout.ts";
 

@@ -20,7 +20,6 @@ import {
   writeArtifact,
 } from "../../protocol/artifacts/artifact.ts";
 import { parseTrustedKey, verifySigned } from "../../protocol/keys/signature.ts";
-import { BROKER_FLAGS, parseConnection } from "../../server/fleet/connection-flags.ts";
 import { type BuildOptions, buildFromFiles, planBuilds, signed } from "../fleet/build-artifact.ts";
 import { DOCUMENT_FILE } from "../fleet/directory/document-file.ts";
 import { artifactKeyFlag, FLEET_KEY } from "../fleet/directory/secrets.ts";
@@ -34,6 +33,7 @@ import {
   type UpdateRequest,
 } from "../fleet/install.ts";
 import { type PatchRequest, patch } from "../fleet/patch.ts";
+import { BROKER_FLAGS, parseConnection } from "./connection-flags.ts";
 import { exclusiveHandler, handler } from "./handler.ts";
 import { parseRunLimits, parseSteps, RUN_FLAGS, SKIP, STEP_FLAGS } from "./rollout.ts";
 import { publishCommand } from "./update-publish.ts";

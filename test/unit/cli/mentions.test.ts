@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { t } from "tap";
 import { findCommand, isRemote, withCompanions } from "../../../agent/cli/command.ts";
 import { COMMANDS } from "../../../agent/commands.ts";
-import { REMOTE_FLAGS } from "../../../agent/desk/remote/run-at-sites.ts";
+import { REMOTE_FLAGS } from "../../../agent/desk/commands/run-at-sites.ts";
 import { projectPath } from "../../harness/project.ts";
 
 /** Everything that users read or that a box runs. */

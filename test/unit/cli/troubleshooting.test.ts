@@ -11,7 +11,7 @@ import { formatProblems, forReader } from "../../../agent/cli/troubleshooting.ts
 import { COMMANDS } from "../../../agent/commands.ts";
 import { PROBLEM_IDS } from "../../../agent/core/status/problem-kinds.ts";
 import { atDesk, createProblem } from "../../../agent/core/status/problems.ts";
-import { REMOTE_FLAGS } from "../../../agent/desk/remote/run-at-sites.ts";
+import { REMOTE_FLAGS } from "../../../agent/desk/commands/run-at-sites.ts";
 import { projectPath } from "../../harness/project.ts";
 
 /** Returns the commands that a remedy quotes, with a word in place of each placeholder. */

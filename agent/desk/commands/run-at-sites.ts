@@ -18,11 +18,11 @@ import { formatResult, SQL_MODES } from "../../cli/sql-mode.ts";
 import { object, parse } from "../../core/config/schema.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { LOGIN_FLAGS, parseConnection } from "../../server/fleet/connection-flags.ts";
 import { knownFleet, knownSites } from "../../server/fleet/fleet-file.ts";
 import { sitePaths } from "../fleet/directory/secrets.ts";
-import { Site } from "./site.ts";
-import { type TunnelClient, withTunnels } from "./tunnel-client.ts";
+import { Site } from "../remote/site.ts";
+import { type TunnelClient, withTunnels } from "../remote/tunnel-client.ts";
+import { LOGIN_FLAGS, parseConnection } from "./connection-flags.ts";
 
 const SITES_AT_ONCE = 16;
 const CELL = v.union([

@@ -1,7 +1,7 @@
 import { type FlagSpec, JSON_FLAG, type ParsedArguments, UsageError } from "../../cli/command.ts";
 import { parseBrokerUrl } from "../../protocol/link/broker-url.ts";
-import { REGISTRY_LOGIN_FILE } from "./secret-files.ts";
-import { type Connection, requireBrokerUrl } from "./with-broker.ts";
+import { REGISTRY_LOGIN_FILE } from "../../server/fleet/secret-files.ts";
+import { type Connection, requireBrokerUrl } from "../../server/fleet/with-broker.ts";
 
 export const CLIENT_KEY: FlagSpec = {
   name: "client-key",
