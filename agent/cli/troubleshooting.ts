@@ -2,7 +2,7 @@ import { existsSync } from "node:fs";
 import { join } from "node:path";
 import type { ProblemId } from "../core/status/problem-kinds.ts";
 import { atDesk, entryOf, type Problem, recognize, worstSeverity } from "../core/status/problems.ts";
-import { EXIT_CODE, type ParsedArguments } from "./command.ts";
+import { EXIT_CODE, type RemoteSite } from "./command.ts";
 
 /** How the commands present problems. */
 
@@ -21,7 +21,7 @@ export function withEntry(problem: Problem): Problem & { readonly see: string } 
 }
 
 /** Returns the problem with a remedy for whoever runs the command. With `--site`, that person is not at the box. */
-export function forReader(problem: Problem, { site }: Pick<ParsedArguments, "site">): Problem {
+export function forReader(problem: Problem, site: RemoteSite | undefined): Problem {
   return site ? atDesk({ ...problem, ...recognize(problem) }, site.name) : problem;
 }
 

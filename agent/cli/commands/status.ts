@@ -49,14 +49,14 @@ export const statusCommand: Command = {
     const timeoutMs = TIMEOUT.readMs(args);
     if (goal !== undefined) await waitFor(goal, apis, timeoutMs);
     const draw = (status: StatusResponse): readonly string[] => {
-      const problems = status.problems.map((problem) => withEntry(forReader(problem, args)));
+      const problems = status.problems.map((problem) => withEntry(forReader(problem, args.site)));
       return isJson ? [JSON.stringify({ ...status, problems })] : formatStatus({ ...status, problems });
     };
     if (!args.has("watch")) {
       const found = await firstStatus(apis);
       printLines(draw(found));
       return args.has("check")
-        ? checkCodeOf(found.problems.map((problem) => forReader(problem, args)))
+        ? checkCodeOf(found.problems.map((problem) => forReader(problem, args.site)))
         : EXIT_CODE.done;
     }
     process.once("SIGINT", () => process.exit(EXIT_CODE.done));

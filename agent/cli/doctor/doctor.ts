@@ -71,7 +71,7 @@ export function printResults(args: ParsedArguments, found: readonly CheckResult[
   const results = found.map((each) => ({
     check: each.check,
     result: resultOf(each),
-    ...(isProblem(each) ? withEntry(forReader(each, args)) : each),
+    ...(isProblem(each) ? withEntry(forReader(each, args.site)) : each),
   }));
   const label = ({ result, check }: (typeof results)[number]): string =>
     `${result.padEnd(RESULT_WIDTH)}${check.padEnd(CHECK_WIDTH)}`;
