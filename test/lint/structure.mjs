@@ -364,6 +364,30 @@ const WITHOUT_RETRY = {
   "core/store/worker/worker-supervisor.ts": "it pauses only while the disk is full",
 };
 
+/** The names through which a file gets at a command line. A `Command` receives one in its `run`. */
+const RAW_ARGUMENTS =
+  /^import [^;]*\b(ParsedArguments|parseArguments|Command|CommandGroup)\b[^;]*\/command\.ts";/m;
+/** Only these files and folders know raw arguments, for the reason given. All others take a typed request. */
+const WITH_ARGUMENTS = {
+  "main.ts": "it parses the command line",
+  "commands.ts": "it lists the commands",
+  "cli/help-text.ts": "it describes the commands",
+  "cli/commands/": "these are the commands",
+  "desk/commands/": "these are the commands",
+  "cli/dev/dev.ts": "it is a command",
+  "cli/doctor/doctor.ts": "it is a command",
+  "cli/doctor/box.ts":
+    "it parses that command's flags as an agent would, and reports their errors as findings",
+  "cli/agent-settings.ts": "it parses the settings' flags",
+  "cli/api-flags.ts": "it parses --api",
+  "cli/cluster-apis.ts": "it chooses the default of --api",
+  "cli/operator-keys.ts": "it parses --data",
+  "cli/confirm.ts": "it parses --yes",
+  "cli/device-flags.ts": "it parses the flags of a device's token",
+  "cli/duration-flag.ts": "it parses durations",
+  "cli/tables/csv-flags.ts": "it parses the flags of a CSV file",
+};
+
 const faults = [];
 const files = readdirSync("agent", { recursive: true })
   .map((file) => file.replaceAll("\\", "/"))
@@ -379,6 +403,9 @@ for (const file of files) {
     faults.push(`agent/${file} has \`${ownLifetime}\`: take a Scope, see platform/async/scope.ts.`);
   if (OWN_RETRY.test(source) && !(file in WITHOUT_RETRY))
     faults.push(`agent/${file} retries by hand: use retry() from platform/async/retry.ts, or Scope.every().`);
+  const [, rawName] = RAW_ARGUMENTS.exec(source) ?? [];
+  if (rawName && !Object.keys(WITH_ARGUMENTS).some((path) => file.startsWith(path)))
+    faults.push(`agent/${file} imports ${rawName}: parse the flags in commands/, and pass a typed request.`);
   // These files wire the folders together.
   if (LEVELS.includes(file)) continue;
   const home = folderOf(file);
