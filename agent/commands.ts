@@ -26,17 +26,15 @@ import { volumeCommand } from "./cli/commands/volume.ts";
 import { devCommand } from "./cli/dev/dev.ts";
 import { doctorCommand } from "./cli/doctor/doctor.ts";
 import { completionCommand, type HelpSection } from "./cli/help-text.ts";
-import { appCommand } from "./desk/commands/app.ts";
-import { withDeskCommands } from "./desk/commands/backup.ts";
-import { cardCommand } from "./desk/commands/card.ts";
-import { createDeviceToken } from "./desk/commands/device-token.ts";
-import { fleetCommand } from "./desk/commands/fleet.ts";
-import { grantCommand } from "./desk/commands/grant.ts";
-import { rolloutCommand } from "./desk/commands/rollout.ts";
-import { siteCommand } from "./desk/commands/site.ts";
-import { tableCommand } from "./desk/commands/table.ts";
-import { updateCommand } from "./desk/commands/update.ts";
+import type { DESK } from "./desk/commands/desk.ts";
 import { VERSION } from "./platform/version.ts";
+
+type Desk = typeof DESK;
+
+interface Section extends Omit<HelpSection, "commands"> {
+  /** A function stands for a command that needs head office's code. */
+  readonly commands: readonly (Command | CommandGroup | ((desk: Desk) => Command | CommandGroup))[];
+}
 
 const versionCommand: Command = {
   name: "version",
@@ -48,7 +46,7 @@ const versionCommand: Command = {
 };
 
 /** All commands, in the order in which the help lists them. */
-export const SECTIONS: readonly HelpSection[] = [
+const SECTIONS: readonly Section[] = [
   {
     title: "Everyday",
     commands: [
@@ -61,7 +59,10 @@ export const SECTIONS: readonly HelpSection[] = [
       agentCommand,
       devCommand,
       versionCommand,
-      completionCommand(() => SECTIONS.flatMap(({ commands, isHidden }) => (isHidden ? [] : commands))),
+      (desk) =>
+        completionCommand(() =>
+          sectionsWith(desk).flatMap(({ commands, isHidden }) => (isHidden ? [] : commands)),
+        ),
     ],
   },
   {
@@ -70,7 +71,7 @@ export const SECTIONS: readonly HelpSection[] = [
       sqlCommand,
       importCommand,
       captureCommand,
-      withDeskCommands(backupCommand),
+      (desk) => desk.withDeskCommands(backupCommand),
       restoreCommand,
       recoverCommand,
     ],
@@ -82,18 +83,22 @@ export const SECTIONS: readonly HelpSection[] = [
   {
     title: "Fleet",
     commands: [
-      appCommand,
-      tableCommand,
-      fleetCommand,
-      siteCommand,
-      cardCommand,
-      rolloutCommand,
-      updateCommand,
+      (desk) => desk.app,
+      (desk) => desk.table,
+      (desk) => desk.fleet,
+      (desk) => desk.site,
+      (desk) => desk.card,
+      (desk) => desk.rollout,
+      (desk) => desk.update,
     ],
   },
   {
     title: "Security",
-    commands: [keyCommand, tokenCommand(createDeviceToken), grantCommand],
+    commands: [
+      keyCommand,
+      tokenCommand(async (args) => (await loadDesk()).createDeviceToken(args)),
+      (desk) => desk.grant,
+    ],
   },
   {
     title: "Run by systemd and hooks",
@@ -102,4 +107,24 @@ export const SECTIONS: readonly HelpSection[] = [
   },
 ];
 
-export const COMMANDS: CommandGroup["subcommands"] = SECTIONS.flatMap(({ commands }) => commands);
+export async function loadSections(): Promise<readonly HelpSection[]> {
+  return sectionsWith(await loadDesk());
+}
+
+/** Resolves with all commands, or with only the one called `name` if that can do without head office's code. */
+export async function loadCommands(name?: string): Promise<CommandGroup["subcommands"]> {
+  for (const entry of SECTIONS.flatMap(({ commands }) => commands))
+    if (typeof entry !== "function" && entry.name === name) return [entry];
+  return (await loadSections()).flatMap(({ commands }) => commands);
+}
+
+async function loadDesk(): Promise<Desk> {
+  return (await import("./desk/commands/desk.ts")).DESK;
+}
+
+function sectionsWith(desk: Desk): readonly HelpSection[] {
+  return SECTIONS.map((section) => ({
+    ...section,
+    commands: section.commands.map((entry) => (typeof entry === "function" ? entry(desk) : entry)),
+  }));
+}

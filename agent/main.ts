@@ -19,9 +19,12 @@ const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
 
 async function resolveInvocation(argv: readonly string[]): Promise<Invocation> {
   const [first = ""] = argv;
-  // For `trivet agent`, do not load the other commands. They would occupy memory for as long as the agent runs, which may be years.
-  const subcommands = first === agentCommand.name ? [agentCommand] : (await import("./commands.ts")).COMMANDS;
   const words = VERSION_FLAGS.includes(first) ? ["version", ...argv.slice(1)] : argv;
+  // For `trivet agent`, do not load the other commands. They would occupy memory for as long as the agent runs, which may be years.
+  const subcommands =
+    first === agentCommand.name
+      ? [agentCommand]
+      : await (await import("./commands.ts")).loadCommands(words[0]);
   return findCommand({ name: "trivet", summary: "", subcommands }, words);
 }
 
@@ -30,7 +33,7 @@ async function run(invocation: Invocation, leading: readonly string[]): Promise<
   const showsAll = isHelp && rest.join() === "--all";
   if (!showsAll) assertKnownCommand(invocation);
   if ("run" in command && !isHelp && isForSite(command, leading, rest)) {
-    const { runAtSites } = await import("./desk/commands/run-at-sites.ts");
+    const { runAtSites } = (await import("./desk/commands/desk.ts")).DESK;
     return (await runAtSites(command, leading, rest, path)) ?? EXIT_CODE.done;
   }
   if ("run" in command && !isHelp) {
@@ -39,7 +42,7 @@ async function run(invocation: Invocation, leading: readonly string[]): Promise<
   }
   const text =
     path === "trivet"
-      ? helpText((await import("./commands.ts")).SECTIONS, showsAll)
+      ? helpText(await (await import("./commands.ts")).loadSections(), showsAll)
       : commandHelpText(command, path);
   const isRequested = isHelp || "run" in command;
   (isRequested ? process.stdout : process.stderr).write(text);

@@ -10,11 +10,13 @@ import {
   withCompanions,
 } from "../../agent/cli/command.ts";
 import { formatSynopsis } from "../../agent/cli/help-text.ts";
-import { SECTIONS } from "../../agent/commands.ts";
+import { loadSections } from "../../agent/commands.ts";
 import { LOGIN_FLAGS } from "../../agent/desk/commands/connection-flags.ts";
 import { REMOTE_FLAGS } from "../../agent/desk/commands/run-at-sites.ts";
 import { code, codeBlock, joinPage, sentence } from "./markdown.ts";
 import { markdownTable, type ReferencePage } from "./page.ts";
+
+const SECTIONS = await loadSections();
 
 const INTRODUCTION = `Trivet is one program, \`trivet\`. The same program runs the agent on each box, talks to that agent from the command line, and manages a
 fleet of sites from your desk. This page lists every command with its flags. In a terminal, \`trivet help\` lists the commands, and

@@ -18,7 +18,25 @@ t.test("a stack trace from the bundle can be mapped to the source", async (t) =>
 t.test("the program does not load undici, which only its imports of node:http would bring", async (t) => {
   const list =
     "--import=data:text/javascript,process.on('exit',()=>console.error(process.moduleLoadList.join()))";
-  const { stderr } = await runTrivet(["version"], { env: { NODE_OPTIONS: list } });
+  const { stderr } = await runTrivet(["help"], { env: { NODE_OPTIONS: list } });
   t.match(stderr, "NativeModule internal/http/server,");
   t.notMatch(stderr, "undici");
+});
+
+/** Runs a command, and resolves with the source files in the chunks that it has loaded. */
+async function listLoadedSources(words: readonly string[]): Promise<readonly string[]> {
+  const hook = "registerHooks({load(url,context,next){console.error(url);return(next(url,context))}})";
+  const log = `--import=data:text/javascript,import{registerHooks}from'node:module';${hook}`;
+  const { stderr } = await runTrivet(words, { env: { NODE_OPTIONS: log } });
+  const chunks = stderr.match(/(?<=^file:.*\/)[^/]+\.mjs$/gm) ?? [];
+  return chunks.flatMap(
+    (chunk) => JSON.parse(readFileSync(projectPath(`dist/${chunk}.map`), "utf8")).sources,
+  );
+}
+
+t.test("a box's own commands do not load head office's code", async (t) => {
+  const isHeadOffice = (source: string): boolean => /agent\/(?:desk|server)\//.test(source);
+  for (const words of [["--version"], ["status", "--help"], ["token", "create", "--help"]])
+    t.strictSame((await listLoadedSources(words)).filter(isHeadOffice), [], words.join(" "));
+  t.ok((await listLoadedSources(["app", "deploy", "--help"])).some(isHeadOffice));
 });

@@ -2,9 +2,11 @@ import { readdirSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
 import { findCommand, isRemote, withCompanions } from "../../../agent/cli/command.ts";
-import { COMMANDS } from "../../../agent/commands.ts";
+import { loadCommands } from "../../../agent/commands.ts";
 import { REMOTE_FLAGS } from "../../../agent/desk/commands/run-at-sites.ts";
 import { projectPath } from "../../harness/project.ts";
+
+const COMMANDS = await loadCommands();
 
 /** Everything that users read or that a box runs. */
 const PLACES = [

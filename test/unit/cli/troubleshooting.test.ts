@@ -8,11 +8,13 @@ import {
   splitLeadingFlags,
 } from "../../../agent/cli/command.ts";
 import { formatProblems, forReader } from "../../../agent/cli/troubleshooting.ts";
-import { COMMANDS } from "../../../agent/commands.ts";
+import { loadCommands } from "../../../agent/commands.ts";
 import { PROBLEM_IDS } from "../../../agent/core/status/problem-kinds.ts";
 import { atDesk, createProblem } from "../../../agent/core/status/problems.ts";
 import { REMOTE_FLAGS } from "../../../agent/desk/commands/run-at-sites.ts";
 import { projectPath } from "../../harness/project.ts";
+
+const COMMANDS = await loadCommands();
 
 /** Returns the commands that a remedy quotes, with a word in place of each placeholder. */
 function commandsIn(remedy: string): readonly string[][] {
