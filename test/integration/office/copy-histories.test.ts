@@ -1,4 +1,4 @@
-import { type Test, t } from "tap";
+import { t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
@@ -13,6 +13,8 @@ import { seededRng } from "../../harness/rng.ts";
 const SEEDS = parameter("SEEDS", 4);
 const STEPS = parameter("STEPS", 14);
 
+/** A history that begins with this has only `line` under `keep-purged`. */
+const ONLY_LINES = "only-lines ";
 const KNOWN = [
   "sell backup sell rebuild restore-1",
   "sell backup sell rebuild drop restore-1",
@@ -21,16 +23,25 @@ const KNOWN = [
   "sell empty backup refill drop restore-1 sell backup rebuild restore-2",
   "sell backup rebuild restore-1~ empty refill",
   "sell backup rebuild backup restore-1~ restore-2",
-  "sell rebuild~ renumber",
+  "sell backup rebuild restore-1~ rebuild",
+  "only-lines sell renumber",
+  "only-lines sell backup sell rebuild restore-1",
 ];
+/** The site purges a row before its snapshot, so head office lacks the values that the copy has. It must say so. */
+const UNSURE = [
+  "sell rebuild~ renumber",
+  "sell backup pay restore-1~ renumber",
+  "sell backup pay restore-1~ empty refill",
+];
+const CANNOT_TELL = "cannot tell some rows";
 const TABLES = ["sale", "line"];
 const SCHEMA = [
-  "CREATE TABLE sale (id INTEGER PRIMARY KEY, receipt INT)",
+  "CREATE TABLE sale (id INTEGER PRIMARY KEY, receipt INT, paid INT)",
   "CREATE TABLE line (id INTEGER PRIMARY KEY, sale INT REFERENCES sale ON DELETE CASCADE, receipt INT)",
 ];
 const SET_ASIDE = ["INSERT INTO old_sale SELECT * FROM sale", "INSERT INTO old_line SELECT * FROM line"];
 const putBack = (shift: number) => [
-  `INSERT INTO sale SELECT id + ${shift}, receipt FROM old_sale`,
+  `INSERT INTO sale SELECT id + ${shift}, receipt, paid FROM old_sale`,
   `INSERT INTO line SELECT id + ${shift}, sale + ${shift}, receipt FROM old_line`,
   "DELETE FROM old_sale",
   "DELETE FROM old_line",
@@ -49,7 +60,8 @@ function drawHistory(seed: number): string {
   return history.join(" ");
 }
 
-async function play(t: Test, shop: WiredSite, history: string) {
+/** Resolves with the receipts of all sales, or with null once head office reports that it cannot tell rows apart. */
+async function play(shop: WiredSite, history: string) {
   const restores: (() => Promise<void>)[] = [];
   const receipts: number[] = [];
   // No key is used twice, because a row that has an earlier row's key after a rebuild is that row.
@@ -62,10 +74,11 @@ async function play(t: Test, shop: WiredSite, history: string) {
     sell() {
       const id = receipts.push(receipts.length + 1);
       return shop.execute(
-        `INSERT INTO sale VALUES (${id}, ${id})`,
+        `INSERT INTO sale VALUES (${id}, ${id}, 0)`,
         `INSERT INTO line VALUES (${id}, ${id}, ${id})`,
       );
     },
+    pay: () => shop.execute("UPDATE sale SET paid = 1"),
     purge: () => shop.execute("DELETE FROM sale"),
     renumber: () => shop.execute(...SET_ASIDE, "DELETE FROM sale", ...putBack(nextShift())),
     rebuild: () =>
@@ -83,40 +96,48 @@ async function play(t: Test, shop: WiredSite, history: string) {
     },
   };
 
-  shop.header = { keepPurged: TABLES };
   await shop.execute(
     ...SCHEMA,
-    "CREATE TABLE old_sale (id, receipt)",
+    "CREATE TABLE old_sale (id, receipt, paid)",
     "CREATE TABLE old_line (id, sale, receipt)",
   );
   await shop.settle();
   for (const word of `${history} drop`.split(" ")) {
     const [name = "", nth] = word.split(/[-~]/);
     if (name === "drop") await shop.settle();
-    // A row that the site purges before its snapshot has no values at head office, which must then say so.
-    if (history.includes("~") && (await shop.problemOf("sale"))?.includes("cannot tell some rows"))
-      return t.pass("head office reports that it cannot tell");
+    if ((await shop.problemOf("sale"))?.includes(CANNOT_TELL)) return null;
     await steps[name]?.(Number(nth));
     await (word.endsWith("~") ? shop.send() : shop.settle());
   }
-
-  const isOwn = `site = '${shop.site}'`;
-  const joined = `SELECT sale.receipt FROM (SELECT * FROM sale WHERE ${isOwn}) AS sale
-    JOIN line ON line.site = sale.site AND line.sale = sale.id AND line.receipt = sale.receipt`;
-  const expected = receipts.map(String);
-  for (const table of TABLES)
-    t.strictSame(await shop.rows(`SELECT receipt FROM ${table} WHERE ${isOwn} ORDER BY 1`), expected, table);
-  t.strictSame(await shop.rows(`${joined} ORDER BY 1`), expected, "each line joins its sale");
-  t.equal(shop.problem, null);
+  return receipts.map(String);
 }
 
 for (const [nth, [engine, database]] of Object.entries(await openDatabases(t)).entries()) {
   const office = new OfficeStore(database, "shop", systemClock);
   const drawn = Array.from({ length: SEEDS }, (_, run) => drawHistory(2 * (SEED + run) + nth));
-  for (const [site, history] of [...KNOWN, ...drawn].entries())
+  for (const [site, history] of [...KNOWN, ...UNSURE, ...drawn].entries())
     await t.test(`${engine}: ${history}`, async (t) => {
       const shop = await WiredSite.open(t, office, `${site}`, TABLES);
+      const kept = history.startsWith(ONLY_LINES) ? ["line"] : TABLES;
+      shop.header = { keepPurged: kept };
       shop.sliceMs = site % 2 === 0 ? 0 : 60_000;
-      await play(t, shop, history);
+      const receipts = await play(shop, history.replace(ONLY_LINES, ""));
+      const mayBeUnsure = drawn.includes(history) && history.includes("~");
+      if (receipts === null) return t.ok(UNSURE.includes(history) || mayBeUnsure, CANNOT_TELL);
+      t.notOk(UNSURE.includes(history), "head office is sure");
+
+      const isOwn = `site = '${site}'`;
+      for (const table of kept)
+        t.strictSame(
+          await shop.rows(`SELECT receipt FROM ${table} WHERE ${isOwn} ORDER BY 1`),
+          receipts,
+          table,
+        );
+      t.equal(await shop.problemOf("line"), null);
+      if (kept !== TABLES) return;
+      const joined = `SELECT sale.receipt FROM (SELECT * FROM sale WHERE ${isOwn}) AS sale
+        JOIN line ON line.site = sale.site AND line.sale = sale.id AND line.receipt = sale.receipt`;
+      t.strictSame(await shop.rows(`${joined} ORDER BY 1`), receipts, "each line joins its sale");
+      t.equal(shop.problem, null);
     });
 }

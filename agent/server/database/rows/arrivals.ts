@@ -42,8 +42,11 @@ export async function markArrivals(
   const { addedSince, restoredAt } = arrivals;
   const entries = new Entries(transaction, table, source);
   const mayBeSuspect = suspectsOf(source, restoredAt);
-  const isSuspect = (row: StoredRow): boolean =>
-    !isDouble(row) && !hasReturnedSince(addedSince, row) && mayBeCopy(source, row);
+  const isSuspect = (row: StoredRow): boolean => {
+    // A row that has just lost its mark cannot take it over itself, unless the site has copied it once more.
+    const isOwnArrival = hasReturnedSince(addedSince, row) && row.changed !== source.position;
+    return !isDouble(row) && !isOwnArrival && mayBeCopy(source, row);
+  };
 
   await table.visit(job, "suspects", source, mayBeSuspect, (rows) =>
     entries.add("suspect", rows.filter(isSuspect)),

@@ -21,21 +21,32 @@ interface Rows {
 
 type Op = "purge" | "insert";
 
-/** Returns no entry if the row has nothing but its key. */
+/** Returns no entry if the row has nothing but keys. */
 export function toEntries(op: Op, [source, row]: Sourced): readonly Cells[] {
-  const hasOthers = row.values.keys().some((column) => !source.layout.key.includes(column));
-  return hasOthers ? [toEntry(op, source, row)] : [];
+  return withoutKeys(source, row).length > 0 ? [toEntry(op, source, row)] : [];
 }
 
 /** Returns a row of `trivet_purge`. */
 export function toEntry(op: string, source: Source, row: RowVersion): Cells {
-  const { site, table, transaction, layout } = source;
-  const compared = [...row.values].filter(
-    ([column]) => !layout.key.includes(column) && isComparable(source, column, transaction),
-  );
+  const { site, table, transaction } = source;
+  const compared = withoutKeys(source, row).filter(([column]) => isComparable(source, column, transaction));
   const text = JSON.stringify(compared.toSorted(([one], [other]) => (one < other ? -1 : 1)));
   const digest = hash("sha256", text, "base64url").slice(0, 22);
   return [site, table, `${transaction}`, digest, op, `${row.born}`, row.key];
+}
+
+/**
+ * Returns the values that a renumbering leaves alone. A foreign key changes with its parent. That is harmless if the row can inherit the
+ * parent's mark, which only a kept parent can have. No site renumbers a published table.
+ */
+function withoutKeys({ table, layout, relations, isKept }: Source, { values }: RowVersion) {
+  const isPublished = (name: string): boolean =>
+    relations.tables.some((each) => each.table === name && each.schema.isPublished);
+  const foreignKeys = relations
+    .from(table)
+    .filter(({ parent, unique }) => !unique && !isKept(parent) && !isPublished(parent))
+    .flatMap(({ columns }) => columns);
+  return [...values].filter(([column]) => !layout.key.includes(column) && !foreignKeys.includes(column));
 }
 
 export async function addEntries({ queryEach }: Transaction, entries: readonly Cells[]): Promise<void> {

@@ -84,6 +84,12 @@ function isLive(row: StoredRow): boolean {
   return isCurrent(row) && !row.isDeleted;
 }
 
+/** True if the row's values are from an update that a restore has undone. The restore's snapshot has yet to correct them. */
+function hasUndoneUpdate({ isRestoring, history }: Source, { changed, events }: StoredRow): boolean {
+  const isPurge = events.some(([kind, position]) => kind === "purged" && position === changed);
+  return isRestoring && !isWithin(history, changed) && !isPurge;
+}
+
 /** How a current row has come by its key. */
 interface Claim {
   /** See `showKeys`. */
@@ -121,7 +127,8 @@ export class RowSet {
     // The row is here under its earlier key, and the end of the snapshot will delete it.
     if (found.length === 0 && source.hasNewKey && source.keepsPurged) source.onLost();
     const isUnknown = this.#with(source.site, key.text).length === 0;
-    if (isUnknown && source.keepsPurged && source.since < source.position) source.onMissedPurge();
+    const lacksValues = isUnknown || found.some((row) => hasUndoneUpdate(source, row));
+    if (lacksValues && source.keepsPurged && source.since < source.position) source.onMissedPurge();
     for (const row of found) this.#remove(source, row);
   }
 

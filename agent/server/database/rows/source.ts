@@ -47,7 +47,7 @@ export interface Source {
   readonly onAdded: () => void;
   /** Called with the position of a mark for which no row with the same values was found. */
   readonly onGuessed: (transaction: number) => void;
-  /** Called if the site has purged a row that the running snapshot had yet to bring. */
+  /** Called if the site has purged a row whose values the running snapshot had yet to bring. */
   readonly onMissedPurge: () => void;
   /** Called if a snapshot message has added or corrected a row. */
   readonly onRepaired: () => void;
