@@ -29,6 +29,12 @@ for (const [nth, [engine, database]] of Object.entries(await openDatabases(t)).e
         rows: (sql) => shop.rows(sql),
         async expect(read, wanted) {
           await shop.settle();
+          // A line that is voided before a restore's snapshot may have had other values in the backup.
+          for (const table of ["line", "discount"])
+            if ((await shop.problemOf(table))?.includes("cannot tell some rows")) {
+              await shop.office.requestCheck(shop.site, table);
+              await shop.settle();
+            }
           // The model replaces a sale's last line within one transaction, which could as well be a correction of that line.
           for (const table of ["line", "discount"])
             if (shop.problem?.includes(`of ${table} twice`)) await shop.answer(table, "keep");
