@@ -47,7 +47,7 @@ async function sendAtOnce(node: StoreNode) {
   return batch?.messages.filter(({ isFirst }) => isFirst).map(({ text }) => JSON.parse(`${text}`).key.id);
 }
 
-await t.test("head office learns where transactions with one time begin", async (t) => {
+t.test("head office learns where transactions with one time begin", async (t) => {
   const node = await capturing(t, SCHEMA, "sale", "visit");
   await node.applyNext((index) =>
     commandEntry(index, { kind: "upgrade", timeMs: timeOf(index), format: FORMAT }),
@@ -58,7 +58,7 @@ await t.test("head office learns where transactions with one time begin", async 
   t.strictSame(withDetails, [], "readers still know a row change by its empty details");
 });
 
-await t.test("format 1 stores no boundary, because a box of 0.1.0 would not", async (t) => {
+t.test("format 1 stores no boundary, because a box of 0.1.0 would not", async (t) => {
   const node = await capturing(t, SCHEMA, "sale", "visit");
   t.strictSame(await sendAtOnce(node), []);
 });
