@@ -351,6 +351,20 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       t.strictSame(await state(), ["4 15"]);
     });
 
+    await t.test("so are rows that have nothing but a key and a parent that is not kept", async (t) => {
+      const create = "CREATE TABLE visit (id INTEGER PRIMARY KEY, cents INT REFERENCES fee)";
+      const { shop, state } = await openFamily(
+        t,
+        ["visit"],
+        ["CREATE TABLE fee (id INTEGER PRIMARY KEY)", create],
+      );
+      await shop.capture(["visit", "fee"]);
+      await shop.settle();
+      await shop.execute("INSERT INTO fee VALUES (5)", "INSERT INTO visit VALUES (1, 5)");
+      await shop.execute("DELETE FROM visit", "INSERT INTO visit VALUES (11, 5)");
+      t.strictSame(await state(), ["2 10, 1 marked"]);
+    });
+
     await t.test("so are rows that refer to each other in a circle", async (t) => {
       const create = `CREATE TABLE seat (tour INT, n INT, next INT, cents INT,
         PRIMARY KEY (tour, n), FOREIGN KEY (tour, next) REFERENCES seat)`;

@@ -21,9 +21,10 @@ interface Rows {
 
 type Op = "purge" | "insert";
 
-/** Returns no entry if the row has nothing but keys. */
+/** Returns no entry if the row has nothing but its key. */
 export function toEntries(op: Op, [source, row]: Sourced): readonly Cells[] {
-  return withoutKeys(source, row).length > 0 ? [toEntry(op, source, row)] : [];
+  const hasOthers = row.values.keys().some((column) => !source.layout.key.includes(column));
+  return hasOthers ? [toEntry(op, source, row)] : [];
 }
 
 /** Returns a row of `trivet_purge`. */
