@@ -73,6 +73,20 @@ await t.test("savepoints work as in SQLite, whatever their names", async (t) => 
   await t.rejects(till.run("ROLLBACK"), /cannot rollback - no transaction is active/);
 });
 
+// This comes before any client stalls. For 30 seconds after that, a pause of half a second would roll a transaction back.
+await t.test("400 transactions that begin at once all succeed", async (t) => {
+  await ask("CREATE TABLE counter (n); INSERT INTO counter VALUES (0)");
+  const requests = [{ type: "sequence", sql: "BEGIN; UPDATE counter SET n = n + 1; COMMIT" }];
+  const answers = await Promise.all(
+    Array.from({ length: 400 }, () => first.post("/v2/pipeline", JSON.stringify({ requests }))),
+  );
+  const failures = answers.filter(
+    (answer) => answer.status !== 200 || /"error"/.test(JSON.stringify(answer)),
+  );
+  t.strictSame(failures, []);
+  t.strictSame(await ask("SELECT n FROM counter"), [["400"]]);
+});
+
 await t.test(
   "a client that stalls is rolled back for a waiting writer, and cannot go on outside its transaction",
   async (t) => {
@@ -113,15 +127,6 @@ await t.test("a client that stalls again and again starves nobody, whatever its 
     stallers.map((each) => each.run("COMMIT").catch((error: Error) => error.message)),
   );
   t.match(`${errors}`, /limit of 0.5 s/);
-});
-
-await t.test("400 transactions that begin at once all succeed", async (t) => {
-  await ask("CREATE TABLE counter (n); INSERT INTO counter VALUES (0)");
-  const requests = [{ type: "sequence", sql: "BEGIN; UPDATE counter SET n = n + 1; COMMIT" }];
-  await Promise.all(
-    Array.from({ length: 400 }, () => first.post("/v2/pipeline", JSON.stringify({ requests }))),
-  );
-  t.strictSame(await ask("SELECT n FROM counter"), [["400"]]);
 });
 
 await t.test("a short request cannot ask for a gigabyte of SQL", async (t) => {
