@@ -81,7 +81,7 @@ async function followParents(
         : transactions.find((transaction) => marks.includes(transaction));
     return inherited === undefined ? null : markDouble(child, inherited);
   };
-  // Of several children that are alike, `markPairs` may have taken one whose parent is purged for good.
+  // Of several children that are alike, a pair may have taken one whose parent is purged for good.
   const correct = (child: StoredRow): StoredRow | null => {
     const parents = formerParentsOf(child, keptFinders);
     const isMistaken = parents.length > 0 && !parents.some(isDouble);

@@ -1,5 +1,6 @@
 import { hash } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
+import type { PlainValue } from "../../../core/store/data/row-change.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { Cells, Transaction } from "../database.ts";
 import { isComparable, isDouble, isJustPurged, markDouble, noteCopy, type Sourced } from "./doubles.ts";
@@ -40,7 +41,10 @@ export function toEntry(op: string, source: Source, row: RowVersion): Cells {
  * Returns the values that a renumbering leaves alone. A foreign key changes with its parent. That is harmless if the row can inherit the
  * parent's mark, which only a kept parent can have. No site renumbers a published table.
  */
-function withoutKeys({ table, layout, relations, isKept }: Source, { values }: RowVersion) {
+function withoutKeys(
+  { table, layout, relations, isKept }: Source,
+  { values }: RowVersion,
+): readonly (readonly [string, PlainValue])[] {
   const isPublished = (name: string): boolean =>
     relations.tables.some((each) => each.table === name && each.schema.isPublished);
   const foreignKeys = relations
