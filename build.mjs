@@ -20,34 +20,25 @@ const SERVER_DIR = "configs/server";
 const PAGE_DIR = "agent/dashboard";
 const PAGE_BYTES_MAX = 60_000;
 const WASM = "node_modules/node-sqlite3-wasm/dist/node-sqlite3-wasm.wasm";
-const LAUNCHER = "agent/launch.ts";
 const MAIN = "agent/main.ts";
-/** It runs as a process of its own, and shares its libraries with the agent, in the same directory. */
-const ADDONS = "agent/privileged/addons/main.ts";
+const AGENT_COMMAND = "agent/cli/commands/agent.ts";
 const AGENT = "agent/agent.ts";
 /** The files that import an optional part of the agent on demand. */
 const SERVICE_LOADERS = /(?:services?|discovery|create-router|cluster-database|observer)\.ts$/;
-/** Each of these runs in a thread or a process of its own, and is one file. */
+/** Each of these runs in a process or a thread of its own. They share their chunks. */
 const PROGRAMS = {
+  trivet: "agent/launch.ts",
   "store-worker": "agent/core/store/worker/store-worker.ts",
+  addons: "agent/privileged/addons/main.ts",
+};
+/** Each of these is one file: the first shares little with the agent, and the others are copied to a fleet's server. */
+const LONE_PROGRAMS = {
   hardware: "agent/core/placement/measure/hardware-program.ts",
   broker: "agent/server/gate/main.ts",
   backups: "agent/server/backup-store/main.ts",
 };
 
-// Packages that carry a copy of what Node has.
-const NODE_HAS = {
-  "readable-stream": "node:stream",
-  string_decoder: "node:string_decoder",
-  "safe-buffer": "node:buffer",
-  buffer: "node:buffer",
-  events: "node:events",
-  process: "node:process",
-};
-
-// Most of the packages are CommonJS, and an ES module has none of these. Every chunk begins with the banner, so it is short.
-const COMMONJS_BANNER =
-  'import{createRequire as $require}from"node:module";const require=$require(import.meta.url);';
+// Most of the packages are CommonJS, and an ES module has none of these.
 const COMMONJS_GLOBALS = { __filename: "import.meta.filename", __dirname: "import.meta.dirname" };
 
 const NOT_INSTALLED = 'throw new Error("not installed");';
@@ -56,6 +47,9 @@ const STUBS = {
   // The agent makes its own sockets, so it needs neither the transports of `mqtt` nor its timers for browsers.
   mqtt: 'exports.MqttClient = require("./node_modules/mqtt/build/lib/client.js").default;',
   "worker-timers": "",
+  // These are copies of what Node has.
+  "readable-stream": 'module.exports = require("node:stream");',
+  "safe-buffer": 'module.exports = require("node:buffer");',
   // `TopicFanout` takes its place in `aedes`.
   mqemitter: "",
   // `protobufjs` only has to hand over the two halves of a 64-bit integer. Without this package it would round them to a double.
@@ -63,8 +57,6 @@ const STUBS = {
     static isLong = (value) => value instanceof Long;
     constructor(low, high, unsigned) { this.low = low; this.high = high; this.unsigned = unsigned; }
   };`,
-  // An `import` evaluates every export of a built-in module. This one's `WebSocket` would load undici and HTTP/2, which take 5 MiB.
-  "node:http": 'module.exports = process.getBuiltinModule("node:http");',
   // With DEBUG set, `mqtt` would print its packets, including passwords.
   debug: "module.exports = () => () => {};",
   // Every connection of ours has its own parsers, which keep values as text.
@@ -83,6 +75,23 @@ const stubs = {
     const filter = new RegExp(`^(?:${Object.keys(STUBS).join("|")})$`);
     onResolve({ filter }, ({ path }) => ({ path, namespace: "stub" }));
     onLoad({ filter, namespace: "stub" }, ({ path }) => ({ contents: STUBS[path], resolveDir: "." }));
+  },
+};
+
+/**
+ * An ES module has no `require`, so libraries get Node's modules from `process`. So does every user of `node:http`: an `import` evaluates
+ * all exports, and its `WebSocket` would load undici and HTTP/2, which take 5 MiB.
+ */
+const builtinsFromProcess = {
+  name: "builtins-from-process",
+  setup({ onResolve, onLoad }) {
+    onResolve({ filter: /^[a-z_]/ }, ({ kind, path }) => {
+      if (!isBuiltin(path) || (kind !== "require-call" && path !== "node:http")) return;
+      return { path: path.replace("node:", ""), namespace: "builtin" };
+    });
+    onLoad({ filter: /./, namespace: "builtin" }, ({ path }) => ({
+      contents: `module.exports = process.getBuiltinModule("node:${path}");`,
+    }));
   },
 };
 
@@ -128,10 +137,16 @@ const PATCHES = [
     ["result += ", "void "],
     ["return result;", "return JSON.parse(text.slice(start, i));"],
   ]),
+  // string-width loads Unicode's tables of graphemes and emoji when it is imported, which takes 60 ms. Only text outside ASCII needs them.
+  patch("string-width", /node_modules.string-width.index\.js$/, [
+    ["const segmenter = new Intl.Segmenter();", "let segmenter;"],
+    ["segmenter.segment(", "(segmenter ??= new Intl.Segmenter()).segment("],
+    ["const emojiPrefixRegex = ", "const emojiPrefixRegex = () => "],
+    ["emojiPrefixRegex.", "emojiPrefixRegex()."],
+  ]),
+  // The other client of `pg` needs a native addon, which no box has.
+  patch("pg", /node_modules.pg.lib.index\.js$/, [["require('./native')", "Client"]]),
 ];
-
-/** The other client of `pg` needs a native addon, which no box has. */
-const withoutNativePg = patch("pg", /node_modules.pg.lib.index\.js$/, [["require('./native')", "Client"]]);
 
 /** The library's file of lookup tables is CommonJS, so esbuild cannot leave out those whose results nothing of ours reads. */
 const withoutUnusedTables = patch("systeminformation", /systeminformation.dist.common.mappings\.js$/, [
@@ -177,7 +192,7 @@ const BUNDLE = {
   outdir: OUT_DIR,
   outExtension: { ".js": ".mjs" },
   bundle: true,
-  sourcemap: true,
+  sourcemap: "external",
   // A stack trace needs only file names and lines.
   sourcesContent: false,
   minify: true,
@@ -185,25 +200,26 @@ const BUNDLE = {
   platform: "node",
   target: "node26",
   // `mqtt` requires the CommonJS build of `lru-cache` and the agent imports the ES module, which would bundle both.
-  alias: { ...NODE_HAS, "lru-cache": "./node_modules/lru-cache/dist/esm/index.js" },
-  plugins: [stubs, versionsOnly, ...PATCHES, yamlWriterApart, splitByService],
+  alias: { "lru-cache": "./node_modules/lru-cache/dist/esm/index.js" },
+  plugins: [stubs, builtinsFromProcess, versionsOnly],
   define: { ...COMMONJS_GLOBALS, TRIVET_VERSION: JSON.stringify(version) },
-  banner: { js: COMMONJS_BANNER },
   legalComments: "none",
   metafile: true,
   logLevel: "warning",
 };
 const { metafile } = await build({
   ...BUNDLE,
-  plugins: [...BUNDLE.plugins, withoutNativePg],
-  entryPoints: { trivet: LAUNCHER, addons: ADDONS },
+  plugins: [...BUNDLE.plugins, ...PATCHES, yamlWriterApart, splitByService],
+  entryPoints: PROGRAMS,
   splitting: true,
+  chunkNames: "[hash]",
 });
 const programs = await build({
   ...BUNDLE,
   plugins: [...BUNDLE.plugins, withoutUnusedTables],
-  entryPoints: PROGRAMS,
+  entryPoints: LONE_PROGRAMS,
 });
+await dropRepeatedImports();
 
 const pages = [
   // The dashboard asks other nodes on this machine while its own node is dead.
@@ -226,6 +242,23 @@ await writeFile(
 );
 checkImports();
 await checkSize();
+
+/**
+ * esbuild has each entry import every chunk below it, in case that has side effects. Most of them arrive through its other imports anyway.
+ * Spaces take the place of those statements, so that the source maps stay true.
+ */
+async function dropRepeatedImports() {
+  const scripts = new Map();
+  for (const path of Object.keys(metafile.outputs).filter((name) => name.endsWith(".mjs")))
+    scripts.set(basename(path), await readFile(path, "utf8"));
+  for (const [name, text] of scripts) {
+    const imported = new Set([name]);
+    for (const each of imported)
+      for (const [, chunk] of scripts.get(each).matchAll(/\}from"\.\/(\w+\.mjs)"/g)) imported.add(chunk);
+    const blank = (statement, chunk) => (imported.has(chunk) ? " ".repeat(statement.length) : statement);
+    await writeFile(join(OUT_DIR, name), text.replace(/import"\.\/(\w+\.mjs)";/g, blank));
+  }
+}
 
 /** Writes the Kubernetes objects of all add-ons, by name. */
 async function writeAddons() {
@@ -307,25 +340,22 @@ async function licenseNotice(directory) {
 /** esbuild leaves an optional `require` in the bundle if it cannot find the package. That is how libraries load native addons. */
 function checkImports() {
   const outputs = Object.values({ ...metafile.outputs, ...programs.metafile.outputs });
-  for (const { path, external } of outputs.flatMap(({ imports }) => imports))
-    if (external && !isBuiltin(path)) throw new Error(`The bundle would load ${path}, which no box has.`);
+  for (const { path, kind, external } of outputs.flatMap(({ imports }) => imports))
+    if (external && (kind === "require-call" || !isBuiltin(path)))
+      throw new Error(`The bundle would load ${path}, which it cannot do on a box.`);
 }
 
 /** Prints the size of every output, and of all together. */
 async function checkSize() {
-  const loaded = new Set(["trivet.mjs", "store-worker.mjs"].map((name) => `${OUT_DIR}/${name}`));
-  for (const path of loaded) {
-    for (const each of metafile.outputs[path]?.imports ?? [])
-      if (each.kind === "import-statement" || [MAIN, AGENT].includes(metafile.outputs[each.path]?.entryPoint))
-        loaded.add(each.path);
-  }
-  let [loadedBytes, packedBytes] = [0, 0];
+  // Each thread has its own copy of a chunk.
+  const loaded = [...loadedBy("trivet.mjs"), ...loadedBy("store-worker.mjs")];
+  const loadedBytes = loaded.reduce((sum, path) => sum + (metafile.outputs[path]?.bytes ?? 0), 0);
+  let packedBytes = 0;
   for (const file of (await readdir(OUT_DIR)).filter((name) => !name.endsWith(".map")).sort()) {
     const path = join(OUT_DIR, file);
     const bytes = await readFile(path);
     const packed = gzipSync(bytes);
     packedBytes += packed.length;
-    if (loaded.has(path)) loadedBytes += bytes.length;
     tell(`${format(bytes.length)} ${format(packed.length)} gzip  ${path}`);
   }
   tell(`${format(loadedBytes)} of at most ${LOADED_BYTES_MAX} bytes of JavaScript that every agent loads`);
@@ -334,6 +364,17 @@ async function checkSize() {
     console.error("The bundle is over its budget: find what grew, or argue for a new one.");
     process.exitCode = 1;
   }
+}
+
+/** Returns the files that a program loads in every agent. */
+function loadedBy(program) {
+  const loaded = new Set([`${OUT_DIR}/${program}`]);
+  for (const file of loaded)
+    for (const { kind, path } of metafile.outputs[file]?.imports ?? []) {
+      const startsAgent = [MAIN, AGENT_COMMAND, AGENT].includes(metafile.outputs[path]?.entryPoint);
+      if (kind === "import-statement" || startsAgent) loaded.add(path);
+    }
+  return loaded;
 }
 
 function tell(line) {

@@ -1,39 +1,16 @@
-import { type Command, type CommandGroup, JSON_FLAG, printResult } from "./cli/command.ts";
-import { addonCommand } from "./cli/commands/addon.ts";
-import { agentCommand } from "./cli/commands/agent.ts";
-import { backupCommand } from "./cli/commands/backup.ts";
-import { captureCommand } from "./cli/commands/capture.ts";
-import { configCommand } from "./cli/commands/config.ts";
-import { hookCommand } from "./cli/commands/hook.ts";
-import { importCommand } from "./cli/commands/import.ts";
-import { installerCommand } from "./cli/commands/installer.ts";
-import { keyCommand } from "./cli/commands/key.ts";
 import {
-  imageCommand,
-  kubeconfigCommand,
-  kubectlCommand,
-  kubernetesHostCommand,
-} from "./cli/commands/kubernetes.ts";
-import { logsCommand } from "./cli/commands/logs.ts";
-import { nodeCommand } from "./cli/commands/node.ts";
-import { recoverCommand } from "./cli/commands/recovery.ts";
-import { restoreCommand } from "./cli/commands/restore.ts";
-import { scoreCommand } from "./cli/commands/score.ts";
-import { sqlCommand } from "./cli/commands/sql.ts";
-import { statusCommand } from "./cli/commands/status.ts";
-import { tokenCommand } from "./cli/commands/token.ts";
-import { volumeCommand } from "./cli/commands/volume.ts";
-import { devCommand } from "./cli/dev/dev.ts";
-import { doctorCommand } from "./cli/doctor/doctor.ts";
-import { completionCommand, type HelpSection } from "./cli/help-text.ts";
-import type { DESK } from "./desk/commands/desk.ts";
+  type Command,
+  type CommandGroup,
+  JSON_FLAG,
+  type ParsedArguments,
+  printResult,
+} from "./cli/command.ts";
+import type { HelpSection } from "./cli/help-text.ts";
 import { VERSION } from "./platform/version.ts";
 
-type Desk = typeof DESK;
-
 interface Section extends Omit<HelpSection, "commands"> {
-  /** A function stands for a command that needs head office's code. */
-  readonly commands: readonly (Command | CommandGroup | ((desk: Desk) => Command | CommandGroup))[];
+  /** Loads each command, by its name. Loading all of them would take longer than most commands run, and an agent would keep them for years. */
+  readonly commands: Readonly<Record<string, () => Promise<Command | CommandGroup>>>;
 }
 
 const versionCommand: Command = {
@@ -49,82 +26,90 @@ const versionCommand: Command = {
 const SECTIONS: readonly Section[] = [
   {
     title: "Everyday",
-    commands: [
-      statusCommand,
-      doctorCommand,
-      logsCommand,
-      nodeCommand,
-      scoreCommand,
-      configCommand,
-      agentCommand,
-      devCommand,
-      versionCommand,
-      (desk) =>
-        completionCommand(() =>
-          sectionsWith(desk).flatMap(({ commands, isHidden }) => (isHidden ? [] : commands)),
-        ),
-    ],
+    commands: {
+      status: async () => (await import("./cli/commands/status.ts")).statusCommand,
+      doctor: async () => (await import("./cli/doctor/doctor.ts")).doctorCommand,
+      logs: async () => (await import("./cli/commands/logs.ts")).logsCommand,
+      node: async () => (await import("./cli/commands/node.ts")).nodeCommand,
+      score: async () => (await import("./cli/commands/score.ts")).scoreCommand,
+      config: async () => (await import("./cli/commands/config.ts")).configCommand,
+      agent: async () => (await import("./cli/commands/agent.ts")).agentCommand,
+      dev: async () => (await import("./cli/dev/dev.ts")).devCommand,
+      version: async () => versionCommand,
+      completion: async () => (await import("./cli/help-text.ts")).completionCommand(loadVisibleCommands),
+    },
   },
   {
     title: "Data",
-    commands: [
-      sqlCommand,
-      importCommand,
-      captureCommand,
-      (desk) => desk.withDeskCommands(backupCommand),
-      restoreCommand,
-      recoverCommand,
-    ],
+    commands: {
+      sql: async () => (await import("./cli/commands/sql.ts")).sqlCommand,
+      import: async () => (await import("./cli/commands/import.ts")).importCommand,
+      capture: async () => (await import("./cli/commands/capture.ts")).captureCommand,
+      backup: async () => (await import("./desk/commands/backup.ts")).backupCommand,
+      restore: async () => (await import("./cli/commands/restore.ts")).restoreCommand,
+      recover: async () => (await import("./cli/commands/recovery.ts")).recoverCommand,
+    },
   },
   {
     title: "Kubernetes",
-    commands: [kubectlCommand, kubeconfigCommand, imageCommand, volumeCommand, addonCommand],
+    commands: {
+      kubectl: async () => (await import("./cli/commands/kubernetes.ts")).kubectlCommand,
+      kubeconfig: async () => (await import("./cli/commands/kubernetes.ts")).kubeconfigCommand,
+      image: async () => (await import("./cli/commands/kubernetes.ts")).imageCommand,
+      volume: async () => (await import("./cli/commands/volume.ts")).volumeCommand,
+      addon: async () => (await import("./cli/commands/addon.ts")).addonCommand,
+    },
   },
   {
     title: "Fleet",
-    commands: [
-      (desk) => desk.app,
-      (desk) => desk.table,
-      (desk) => desk.fleet,
-      (desk) => desk.site,
-      (desk) => desk.card,
-      (desk) => desk.rollout,
-      (desk) => desk.update,
-    ],
+    commands: {
+      app: async () => (await import("./desk/commands/app.ts")).appCommand,
+      table: async () => (await import("./desk/commands/table.ts")).tableCommand,
+      fleet: async () => (await import("./desk/commands/fleet.ts")).fleetCommand,
+      site: async () => (await import("./desk/commands/site.ts")).siteCommand,
+      card: async () => (await import("./desk/commands/card.ts")).cardCommand,
+      rollout: async () => (await import("./desk/commands/rollout.ts")).rolloutCommand,
+      update: async () => (await import("./desk/commands/update.ts")).updateCommand,
+    },
   },
   {
     title: "Security",
-    commands: [
-      keyCommand,
-      tokenCommand(async (args) => (await loadDesk()).createDeviceToken(args)),
-      (desk) => desk.grant,
-    ],
+    commands: {
+      key: async () => (await import("./cli/commands/key.ts")).keyCommand,
+      token: async () => (await import("./cli/commands/token.ts")).tokenCommand(createDeviceToken),
+      grant: async () => (await import("./desk/commands/grant.ts")).grantCommand,
+    },
   },
   {
     title: "Run by systemd and hooks",
     isHidden: true,
-    commands: [installerCommand, kubernetesHostCommand, hookCommand],
+    commands: {
+      installer: async () => (await import("./cli/commands/installer.ts")).installerCommand,
+      "kubernetes-host": async () => (await import("./cli/commands/kubernetes.ts")).kubernetesHostCommand,
+      hook: async () => (await import("./cli/commands/hook.ts")).hookCommand,
+    },
   },
 ];
 
-export async function loadSections(): Promise<readonly HelpSection[]> {
-  return sectionsWith(await loadDesk());
+export function loadSections(): Promise<readonly HelpSection[]> {
+  return Array.fromAsync(SECTIONS, async (section) => ({
+    ...section,
+    commands: await Array.fromAsync(Object.values(section.commands), (load) => load()),
+  }));
 }
 
-/** Resolves with all commands, or with only the one called `name` if that can do without head office's code. */
-export async function loadCommands(name?: string): Promise<CommandGroup["subcommands"]> {
-  for (const entry of SECTIONS.flatMap(({ commands }) => commands))
-    if (typeof entry !== "function" && entry.name === name) return [entry];
+/** Resolves with only the command called `name`, or with all commands if there is no such command. */
+export async function loadCommands(name = ""): Promise<CommandGroup["subcommands"]> {
+  const loaders = new Map(SECTIONS.flatMap(({ commands }) => Object.entries(commands)));
+  const load = loaders.get(name);
+  if (load !== undefined) return [await load()];
   return (await loadSections()).flatMap(({ commands }) => commands);
 }
 
-async function loadDesk(): Promise<Desk> {
-  return (await import("./desk/commands/desk.ts")).DESK;
+async function loadVisibleCommands(): Promise<CommandGroup["subcommands"]> {
+  return (await loadSections()).flatMap(({ commands, isHidden }) => (isHidden ? [] : commands));
 }
 
-function sectionsWith(desk: Desk): readonly HelpSection[] {
-  return SECTIONS.map((section) => ({
-    ...section,
-    commands: section.commands.map((entry) => (typeof entry === "function" ? entry(desk) : entry)),
-  }));
+async function createDeviceToken(args: ParsedArguments): Promise<void> {
+  return (await import("./desk/commands/device-token.ts")).createDeviceToken(args);
 }

@@ -10,8 +10,7 @@ import {
   splitLeadingFlags,
   UsageError,
 } from "./cli/command.ts";
-import { agentCommand } from "./cli/commands/agent.ts";
-import { commandHelpText, helpText } from "./cli/help-text.ts";
+import { loadCommands, loadSections } from "./commands.ts";
 import { shrinkBufferPool } from "./platform/process/buffer-pool.ts";
 import { messageOf } from "./platform/trivet-error.ts";
 
@@ -20,11 +19,7 @@ const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
 async function resolveInvocation(argv: readonly string[]): Promise<Invocation> {
   const [first = ""] = argv;
   const words = VERSION_FLAGS.includes(first) ? ["version", ...argv.slice(1)] : argv;
-  // For `trivet agent`, do not load the other commands. They would occupy memory for as long as the agent runs, which may be years.
-  const subcommands =
-    first === agentCommand.name
-      ? [agentCommand]
-      : await (await import("./commands.ts")).loadCommands(words[0]);
+  const subcommands = await loadCommands(words[0]);
   return findCommand({ name: "trivet", summary: "", subcommands }, words);
 }
 
@@ -33,17 +28,15 @@ async function run(invocation: Invocation, leading: readonly string[]): Promise<
   const showsAll = isHelp && rest.join() === "--all";
   if (!showsAll) assertKnownCommand(invocation);
   if ("run" in command && !isHelp && isForSite(command, leading, rest)) {
-    const { runAtSites } = (await import("./desk/commands/desk.ts")).DESK;
+    const { runAtSites } = await import("./desk/commands/run-at-sites.ts");
     return (await runAtSites(command, leading, rest, path)) ?? EXIT_CODE.done;
   }
   if ("run" in command && !isHelp) {
     const args = parseArguments(command, rest, path);
     if (!args.has("help")) return (await command.run(args)) ?? EXIT_CODE.done;
   }
-  const text =
-    path === "trivet"
-      ? helpText(await (await import("./commands.ts")).loadSections(), showsAll)
-      : commandHelpText(command, path);
+  const { commandHelpText, helpText } = await import("./cli/help-text.ts");
+  const text = path === "trivet" ? helpText(await loadSections(), showsAll) : commandHelpText(command, path);
   const isRequested = isHelp || "run" in command;
   (isRequested ? process.stdout : process.stderr).write(text);
   return isRequested ? EXIT_CODE.done : EXIT_CODE.wrongUsage;

@@ -84,13 +84,13 @@ export function wrap(text: string, width: number): string[] {
 }
 
 /** Returns the `trivet completion` command. `commands` returns the commands to complete, including this one. */
-export function completionCommand(commands: () => CommandGroup["subcommands"]): CommandGroup {
+export function completionCommand(loadCommands: () => Promise<CommandGroup["subcommands"]>): CommandGroup {
   const shell = (name: string, preamble: string): Command => ({
     name,
     summary: `print the completion script for ${name}`,
     examples: { [`eval "$(trivet completion ${name})"`]: `add this line to ~/.${name}rc` },
     async run() {
-      process.stdout.write(`${preamble}${scriptFor(commands())}`);
+      process.stdout.write(`${preamble}${scriptFor(await loadCommands())}`);
     },
   });
   return {

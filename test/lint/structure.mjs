@@ -376,6 +376,7 @@ const WITH_ARGUMENTS = {
   "desk/commands/": "these are the commands",
   "cli/dev/dev.ts": "it is a command",
   "cli/doctor/doctor.ts": "it is a command",
+  "cli/doctor/print-results.ts": "it prints what that command finds, as --json and --site ask",
   "cli/doctor/box.ts":
     "it parses that command's flags as an agent would, and reports their errors as findings",
   "cli/agent-settings.ts": "it parses the settings' flags",

@@ -2,28 +2,20 @@ import { execFile } from "node:child_process";
 import { machine, release, type } from "node:os";
 import { promisify } from "node:util";
 import { LiveSettings } from "../../core/startup/live-settings.ts";
-import { needsAttention, type Problem } from "../../core/status/problems.ts";
+import type { Problem } from "../../core/status/problems.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
-import { count } from "../../platform/text/count.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
 import { isAboutChange } from "../../protocol/reports/change-problems.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { resolveApis } from "../api-flags.ts";
-import {
-  type Command,
-  JSON_FLAG,
-  type ParsedArguments,
-  printNote,
-  printResult,
-  UsageError,
-} from "../command.ts";
-import { checkCodeOf, formatProblems, forReader, withEntry } from "../troubleshooting.ts";
+import { type Command, JSON_FLAG, type ParsedArguments, printNote, UsageError } from "../command.ts";
 import { type Box, readBox, toError } from "./box.ts";
 import { type CheckResult, runChecks } from "./checks.ts";
 import { isProblem } from "./diagnose.ts";
+import { printResults, resultOf } from "./print-results.ts";
 
 export const doctorCommand: Command = {
   name: "doctor",
@@ -58,35 +50,6 @@ export const doctorCommand: Command = {
     return { columns: ["RESULT", "CHECK", "FOUND"], values };
   },
 };
-
-const RESULT_WIDTH = 9;
-const CHECK_WIDTH = 11;
-
-function resultOf(outcome: CheckResult): string {
-  return isProblem(outcome) ? outcome.severity : outcome.result;
-}
-
-/** Prints the results of each check, and the totals. Returns the exit code. */
-export function printResults(args: ParsedArguments, found: readonly CheckResult[]): number {
-  const results = found.map((each) => ({
-    check: each.check,
-    result: resultOf(each),
-    ...(isProblem(each) ? withEntry(forReader(each, args.site)) : each),
-  }));
-  const label = ({ result, check }: (typeof results)[number]): string =>
-    `${result.padEnd(RESULT_WIDTH)}${check.padEnd(CHECK_WIDTH)}`;
-  const total = (wanted: string): number => results.filter(({ result }) => result === wanted).length;
-  const problems = found.filter(isProblem).filter(needsAttention);
-  const lines = [
-    ...results.flatMap((each) =>
-      isProblem(each) ? formatProblems([each], label) : `${label(each)}${each.text}`,
-    ),
-    "",
-    `${count(problems.length, "problem")}, ${total("ok")} ok, ${total("skipped")} skipped.`,
-  ];
-  printResult(args, { problems: problems.length, results }, lines);
-  return checkCodeOf(problems);
-}
 
 const REMOTE_MS = 45_000;
 

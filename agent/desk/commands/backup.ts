@@ -10,6 +10,7 @@ import {
   printResult,
   UsageError,
 } from "../../cli/command.ts";
+import { backupCommand as boxCommand } from "../../cli/commands/backup.ts";
 import { count } from "../../platform/text/count.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { knownFleet, knownSite } from "../../server/fleet/fleet-file.ts";
@@ -55,17 +56,17 @@ const DESK_COMMANDS: readonly Command[] = [
   },
 ];
 
-/** Adds head office's part to the command `trivet backup`. */
-export function withDeskCommands(backup: CommandGroup): CommandGroup {
-  const own = backup.subcommands.map((each) =>
-    each.name === "list" ? { ...each, runWithoutSite: list } : each,
-  );
-  return {
-    ...backup,
-    summary: "make, list, check and prune backups",
-    subcommands: [...own, ...DESK_COMMANDS],
-  };
-}
+/** `trivet backup`: the subcommands of a box, and those of head office. */
+export const backupCommand: CommandGroup = {
+  ...boxCommand,
+  summary: "make, list, check and prune backups",
+  subcommands: [
+    ...boxCommand.subcommands.map((each) =>
+      each.name === "list" ? { ...each, runWithoutSite: list } : each,
+    ),
+    ...DESK_COMMANDS,
+  ],
+};
 
 async function schedulePruning(args: ParsedArguments): Promise<number> {
   if (args.operands.length > 0) throw new UsageError("--install prunes all sites, so name none");

@@ -8,8 +8,8 @@ import {
 } from "../../cli/command.ts";
 import { durationFlag } from "../../cli/duration-flag.ts";
 import { SQL_MODES } from "../../cli/sql-mode.ts";
-import { type CollectRequest, collect } from "../../server/collector/collect.ts";
-import { type QueryRequest, query } from "../../server/collector/query.ts";
+import type { CollectRequest } from "../../server/collector/collect.ts";
+import type { QueryRequest } from "../../server/collector/query.ts";
 import {
   type InstallRequest,
   installService,
@@ -109,8 +109,11 @@ export const collectCommand: Command = {
     "trivet fleet collect --into postgres://trivet@db.example/shop": "keeps them in PostgreSQL",
     "sudo trivet fleet collect --install": "keeps the collector running, also after a reboot",
   },
-  run: (args) =>
-    args.has(INSTALL_FLAG.name) ? installService(parseInstall(args)) : collect(parseCollect(args)),
+  async run(args) {
+    if (args.has(INSTALL_FLAG.name)) return installService(parseInstall(args));
+    const { collect } = await import("../../server/collector/collect.ts");
+    return collect(parseCollect(args));
+  },
 };
 
 export const queryCommand: Command = {
@@ -121,7 +124,10 @@ export const queryCommand: Command = {
   examples: {
     'trivet fleet sql "SELECT site, sum(cents) FROM sale GROUP BY site"': "works while the collector runs",
   },
-  run: (args) => query(parseQuery(args)),
+  async run(args) {
+    const { query } = await import("../../server/collector/query.ts");
+    return query(parseQuery(args));
+  },
 };
 
 export const verifyCommand: Command = {

@@ -7,7 +7,7 @@ import {
   parseCommaList,
   UsageError,
 } from "../../cli/command.ts";
-import { printResults } from "../../cli/doctor/doctor.ts";
+import { printResults } from "../../cli/doctor/print-results.ts";
 import { isHostName, isWebUrl, plainName } from "../../core/config/setting-kind.ts";
 import { formatUrl } from "../../platform/listen.ts";
 import { withoutBrackets } from "../../platform/text/text.ts";

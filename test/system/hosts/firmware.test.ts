@@ -197,7 +197,8 @@ t.test("a box installs firmware and rolls it back", async (t) => {
           dpkg-deb --build --root-owner-group agent agent-$1.deb > /dev/null; artifact trivet $1 agent-$1.deb
       }
       dpkg-deb --raw-extract trivet_*.deb agent; rebuild newer
-      for file in agent/usr/lib/trivet/agent-*.mjs; do echo 'throw new Error("no agent")' > "$file"; done; rebuild broken`);
+      echo 'throw new Error("no agent")' > "$(grep -l '"../agent/agent.ts"' agent/usr/lib/trivet/*.map | sed 's/.map$//')"
+      rebuild broken`);
     await shell(shortenVerify(10, 30));
     t.equal(await shell("trivet update install trivet-newer.tvt"), "trivet newer is installed.\n");
     await untilServed();
