@@ -2,7 +2,7 @@ import { execFileSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { chmodSync, cpSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { projectPath } from "./project.ts";
 
 const directory = mkdtempSync(join(tmpdir(), "trivet-bundle-"));
@@ -11,19 +11,27 @@ process.once("exit", () => rmSync(directory, { recursive: true, force: true }));
 chmodSync(directory, 0o755);
 
 /**
- * The program, in a copy of `dist/` outside the checkout. As on a box, it cannot load anything from `node_modules` there.
- * `npm run fixture` names the `dist/` of another commit in `TEST_DIST`.
+ * The program, in a copy of `dist/` outside the checkout. As on a box, it cannot load anything from `node_modules` there. All files of a
+ * run share the runner's copy. `npm run fixture` names the `dist/` of another commit in `TEST_DIST`.
  */
-export const BUNDLE = join(directory, "dist/trivet.mjs");
-cpSync(process.env["TEST_DIST"] ?? projectPath("dist"), join(directory, "dist"), { recursive: true });
+export const BUNDLE = process.env["TEST_BUNDLE"] ?? copyBundle();
 
-/** The environment for the program. As on a box, it lacks the developer's own settings and CAs, and the tests' compile cache. */
+function copyBundle(): string {
+  cpSync(process.env["TEST_DIST"] ?? projectPath("dist"), join(directory, "dist"), { recursive: true });
+  return join(directory, "dist/trivet.mjs");
+}
+
+/**
+ * The environment for the program. As on a box, it lacks the developer's own settings and CAs. A run starts the program thousands of times,
+ * so it has a compile cache. Benchmarks have none, and it would blur V8's coverage.
+ */
 export function programEnv(): NodeJS.ProcessEnv {
-  return Object.fromEntries(
-    Object.entries(process.env).filter(
-      ([name]) => !/^(?:TRIVET_|NODE_EXTRA_CA_CERTS|NODE_COMPILE_CACHE)/.test(name),
-    ),
+  const inherited = Object.entries(process.env).filter(
+    ([name]) => !/^(?:TRIVET_|NODE_EXTRA_CA_CERTS)/.test(name),
   );
+  const hasCache = "TEST_BUNDLE" in process.env && !("NODE_V8_COVERAGE" in process.env);
+  const NODE_COMPILE_CACHE = hasCache ? join(dirname(BUNDLE), "../compiled") : undefined;
+  return { ...Object.fromEntries(inherited), NODE_COMPILE_CACHE };
 }
 
 /** The cluster key of all agents of this test file, unless the test gives them another. */

@@ -8,7 +8,7 @@ import { mergedSource } from "./merged-source.ts";
 import type { FileResult, TestFile } from "./run-file.ts";
 import { hasFailed, runFiles, summarize } from "./run-files.ts";
 import { parseShard, readDurations, schedule, writeDurations } from "./schedule.ts";
-import { listTestFiles, TIERS } from "./tiers.ts";
+import { listTestFiles, STAGES, stageOf, TIERS } from "./tiers.ts";
 
 /** `npm test`. Exits with 1 if a file fails, and with 2 if the arguments are wrong. */
 
@@ -21,17 +21,20 @@ const all = listTestFiles();
 for (const path of paths)
   if (!all.some((file) => isIn(file, path))) exitWithUsage(`There is no test in "${path}".\n${USAGE}`, TIERS);
 runOrExit("node build.mjs --quiet");
+// This import copies what was just built.
+const { BUNDLE } = await import("../harness/bundle.ts");
 const coverage = hasCoverage ? new (await import("./coverage.ts")).Coverage() : null;
 const durations = readDurations();
 const results: FileResult[] = [];
 const startMs = performance.now();
 
-for (const [name, tier] of Object.entries(TIERS)) {
-  const files = all.filter((file) => isIn(file, name) && paths.some((path) => isIn(file, path)));
+for (const [name, stage] of Object.entries(STAGES)) {
+  const files = all.filter((file) => stageOf(file) === stage && paths.some((path) => isIn(file, path)));
   const isMerged = name === "unit" && paths.includes(name);
   const programs = schedule(isMerged ? mergeFolders(files) : files, durations, shard);
   if (programs.length === 0) continue;
-  const env = { ...process.env };
+  const env: NodeJS.ProcessEnv = { ...process.env, TEST_BUNDLE: BUNDLE };
+  if (name === "shared") env["TEST_POLL_PERCENT"] ??= "10";
   if (name === "system") {
     env["TEST_SEED"] ??= String(randomInt(1, 1_000_000_000));
     console.log(`To repeat this run, set TEST_SEED=${env["TEST_SEED"]}.`);
@@ -39,8 +42,8 @@ for (const [name, tier] of Object.entries(TIERS)) {
   const ended = await runFiles(
     programs.map((file) => coverage?.enable(file) ?? file),
     {
-      jobs: jobs ?? tier.jobs,
-      timeoutSeconds: tier.timeoutMs / 1_000,
+      jobs: jobs === null ? stage.jobs : { min: jobs, max: jobs },
+      timeoutSeconds: stage.timeoutMs / 1_000,
       env,
       outputDirectory: projectPath(".test-output"),
       isVerbose: name !== "unit",

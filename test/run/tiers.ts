@@ -5,34 +5,38 @@ import { projectPath } from "../harness/project.ts";
 import { DEADLINE_MS } from "../harness/until.ts";
 import { LONG_FORMS } from "../system/long-forms.ts";
 import type { TestFile } from "./run-file.ts";
+import type { Jobs } from "./run-files.ts";
 
-export interface Tier {
-  readonly about: string;
-  /** How many files run at the same time. */
-  readonly jobs: number;
+/** Files that run side by side. */
+export interface Stage {
+  readonly jobs: Jobs;
   /** The limit for each file. */
   readonly timeoutMs: number;
 }
 
 const SUFFIX = ".test.ts";
-/** Tests spend some of their time waiting, so there is one job more than there are cores. Further jobs would only starve the agents. */
-const JOBS = availableParallelism() + 1;
+const CORES = availableParallelism();
 
 /** Each tier is a folder in `test/`. */
-export const TIERS: Readonly<Record<string, Tier>> = {
-  unit: { about: "needs only Node", jobs: JOBS, timeoutMs: 5 * DEADLINE_MS },
-  integration: {
-    about: "parts of the agent with real threads, sockets and programs such as Mosquitto",
-    jobs: JOBS,
-    timeoutMs: 10 * DEADLINE_MS,
-  },
-  cluster: { about: "real agents", jobs: JOBS, timeoutMs: 10 * DEADLINE_MS },
-  system: {
-    about: "root, Kubernetes, systemd, qemu, long forms and random seeds",
-    jobs: 1,
-    timeoutMs: 160 * DEADLINE_MS,
-  },
+export const TIERS = {
+  unit: { about: "needs only Node" },
+  integration: { about: "parts of the agent with real threads, sockets and programs such as Mosquitto" },
+  cluster: { about: "real agents" },
+  system: { about: "root, Kubernetes, systemd, qemu, long forms and random seeds" },
 };
+
+/** The stages run one after the other. */
+export const STAGES = {
+  unit: { jobs: { min: CORES + 1, max: CORES + 1 }, timeoutMs: 5 * DEADLINE_MS },
+  // These files spend more than half of their time waiting for timers and for other processes.
+  shared: { jobs: { min: CORES + 1, max: 4 * CORES }, timeoutMs: 10 * DEADLINE_MS },
+  system: { jobs: { min: 1, max: 1 }, timeoutMs: 160 * DEADLINE_MS },
+} satisfies Record<string, Stage>;
+
+export function stageOf({ name }: TestFile): Stage {
+  if (name.startsWith("unit/")) return STAGES.unit;
+  return name.startsWith("system/") && name !== "system/smoke" ? STAGES.system : STAGES.shared;
+}
 
 /** Lists the test files and their long forms. A file is named by its path in `test/`, without the suffix: `unit/smoke`. */
 export function listTestFiles(): readonly TestFile[] {

@@ -4,6 +4,7 @@ import { t } from "tap";
 import { ARCH, makeKubernetesPackage } from "../harness/archives.ts";
 import { KEY_FILE } from "../harness/bundle.ts";
 import { pathOf } from "../harness/programs.ts";
+import { DEADLINE_MS } from "../harness/until.ts";
 import { type DebianHost, DebianHosts } from "./hosts/debian-hosts.ts";
 import { BUSYBOX, writeBusyboxImage } from "./kubernetes/images.ts";
 import { eventually } from "./kubernetes/shop.ts";
@@ -17,6 +18,9 @@ async function findPackages(directory: string): Promise<readonly string[]> {
   const wanted = RegExp(`^trivet(?:-node|-kubernetes)?_.*_(?:all|${ARCH})\\.deb$`);
   return readdirSync(release).flatMap((name) => (wanted.test(name) ? join(release, name) : []));
 }
+
+// The first run builds a Debian system.
+t.setTimeout(20 * DEADLINE_MS);
 
 t.test("a Debian box with Trivet's packages runs a pod", async (t) => {
   const directory = t.testdir();
