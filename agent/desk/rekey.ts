@@ -11,7 +11,7 @@ import { replaceFileAt } from "../platform/files/atomic-file.ts";
 import { openArtifact } from "../protocol/artifacts/artifact.ts";
 import { parseEnrolment } from "../protocol/documents/enrolment.ts";
 import { type SoftwareEntry, signDocument } from "../protocol/documents/fleet-document.ts";
-import { parseOrder } from "../protocol/documents/order.ts";
+import { parseRekeyCommand } from "../protocol/documents/rekey-command.ts";
 import { findSigners, idOfKey, parseSigningKey, parseTrustedKey } from "../protocol/keys/signature.ts";
 import {
   followSuccessions,
@@ -45,7 +45,7 @@ const SIGNING_KEYS = {
     path: GRANT_KEY.defaultPath,
     findKept: async ({ fleet }: FleetBroker, trust: Trust) => [
       ...listValidGrants(fleet, trust),
-      ...listOrders(fleet),
+      ...listRekeyCommands(fleet),
     ],
   },
   artifact: { path: artifactKeyFlag().defaultPath, findKept: readPublishedManifests },
@@ -134,12 +134,14 @@ async function succeed(
   };
 }
 
-/** Returns the order in each site file. Its card may still be on the way to the site. */
-function listOrders({ sites }: Fleet): readonly Vouched[] {
+/** Returns the rekey command in each site file. Its card may still be on the way to the site. */
+function listRekeyCommands({ sites }: Fleet): readonly Vouched[] {
   return Object.entries(sites).flatMap(([site, { replaced }]) => {
     const { credentials } = sitePaths(site);
     const { order } = replaced && existsSync(credentials) ? parseEnrolment(readTextFile(credentials)) : {};
-    return order === undefined ? [] : { name: `the order for ${site}`, signed: parseOrder(order).signed };
+    return order === undefined
+      ? []
+      : { name: `the order for ${site}`, signed: parseRekeyCommand(order).signed };
   });
 }
 

@@ -524,7 +524,7 @@ async function uploadBackups(
     path: join(data.path, "restic"),
     epoch: () => data.epoch,
     enrolment: () => fleet.enrolment,
-    isCuring: () => fleet.isCuring,
+    isRecoveringFromTheft: () => fleet.isRecoveringFromTheft,
     keptKeys: () => node.agent.services.keptKeys(),
     kubernetes: () => kubernetes()?.saved ?? null,
     volumes: () => kubernetes()?.volumes ?? null,

@@ -8,7 +8,7 @@ import { plainName } from "../../core/config/setting-kind.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { type Enrolment, parseEnrolment } from "../../protocol/documents/enrolment.ts";
 import { ENROLMENT_BYTES_MAX } from "../../protocol/documents/limits.ts";
-import { type Order, signOrder, type Theft } from "../../protocol/documents/order.ts";
+import { type RekeyCommand, signRekeyCommand, type Theft } from "../../protocol/documents/rekey-command.ts";
 import { idOfKey, parseTrustedKey } from "../../protocol/keys/signature.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
 import {
@@ -153,7 +153,7 @@ export async function rekey(request: RekeySiteRequest): Promise<Output> {
 }
 
 /**
- * Replaces a site's key and broker password, and adds an `Order` to undo the `theft`, if any. Resolves with the `steps` that are left to
+ * Replaces a site's key and broker password, and adds a `RekeyCommand` to undo the `theft`, if any. Resolves with the `steps` that are left to
  * disable the old login. The new credentials are delivered in a file, because a stolen box can read all that the broker sends to the site.
  */
 export async function replaceCredentials(request: RekeySiteRequest, theft: Theft | null) {
@@ -166,12 +166,12 @@ export async function replaceCredentials(request: RekeySiteRequest, theft: Theft
     throw new UsageError(
       `Site ${site} was enrolled with --${missing}. Pass that flag again, with new credentials if it had any`,
     );
-  const order = {
+  const command = {
     grantKey: readGrantKey(request.grantKeyFile, fleet),
     replaced: [...replaced, { keyId: idOfKey(parseTrustedKey(key, FLEET_FILE)), ...(theft && { theft }) }],
   };
   const needsPassword = fleet.hasServer || flags.includes("password-file");
-  const credentials = issue(fleet, site, request, needsPassword, nextRepositoryKeys(site, theft), order);
+  const credentials = issue(fleet, site, request, needsPassword, nextRepositoryKeys(site, theft), command);
   await recordAtDesk(theft ? "site rekeyed after a theft" : "site rekeyed", { site, ...theft });
   await save(fleet, [credentials]);
   const { passwordFile } = credentials;
@@ -217,7 +217,7 @@ function issue(
   options: SiteOptions,
   needsPassword: boolean,
   repositoryKeys: RepositoryKeys,
-  order?: Pick<Order, "replaced"> & { readonly grantKey: KeyObject },
+  command?: Pick<RekeyCommand, "replaced"> & { readonly grantKey: KeyObject },
 ): Credentials {
   const { connection, passwordFile: givenFile } = options;
   const password = givenFile === undefined ? (needsPassword ? newPassword() : null) : readPassword(givenFile);
@@ -231,7 +231,8 @@ function issue(
   const operators = fleet.operators.slice(-1);
   const access = { broker, authorities, password, ...readConnectionOptions(connection) };
   const signed =
-    order && signOrder({ keyId: idOfKey(createPublicKey(key)), replaced: order.replaced }, order.grantKey);
+    command &&
+    signRekeyCommand({ keyId: idOfKey(createPublicKey(key)), replaced: command.replaced }, command.grantKey);
   const text = toText({
     fleet: fleet.fleet,
     site,
@@ -262,7 +263,7 @@ function issue(
       key,
       ...(boxes !== undefined && { boxes }),
       flags,
-      ...(order && { replaced: order.replaced }),
+      ...(command && { replaced: command.replaced }),
       ...(broker !== fleet.broker && { broker }),
     },
     files: { [sitePaths(site).credentials]: text, ...(isWritten && { [passwordFile]: `${password}\n` }) },

@@ -1,7 +1,7 @@
 import { UsageError } from "../../cli/command.ts";
 import { matchNodes } from "../../core/membership/find-node.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { Theft } from "../../protocol/documents/order.ts";
+import type { Theft } from "../../protocol/documents/rekey-command.ts";
 import { BOXES_MAX, shortId } from "../../protocol/reports/report-format.ts";
 import type { Roster } from "../../server/database/reports/roster.ts";
 import { type CollectorAddress, callCollector } from "../collector/call-collector.ts";

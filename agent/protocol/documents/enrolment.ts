@@ -65,7 +65,7 @@ const ENROLMENT = object({
     }),
     { url: null, keys: [] },
   ),
-  /** The signed `Order` to replace the site's earlier credentials with these. */
+  /** The signed `RekeyCommand` to replace the site's earlier credentials with these. */
   order: v.exactOptional(v.string()),
   /** A random id that each `join` adds. A new id forces a reconnect, and `NodeFleetStatus.tried` uses it to identify that attempt. */
   joinId: v.exactOptional(v.string()),

@@ -1,7 +1,7 @@
 import { quoteText } from "../../core/store/sql/sql-tokens.ts";
 import { count } from "../../platform/text/count.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { ReplacedKey } from "../../protocol/documents/order.ts";
+import type { ReplacedKey } from "../../protocol/documents/rekey-command.ts";
 import { forgetHistorySince } from "./history.ts";
 import { forgetReferences } from "./keys/reference-index.ts";
 import { FleetTable, type Writing } from "./rows/fleet-table.ts";

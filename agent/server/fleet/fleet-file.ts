@@ -6,7 +6,7 @@ import { lockDirectory } from "../../core/membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { FleetDocument } from "../../protocol/documents/fleet-document.ts";
-import type { ReplacedKey } from "../../protocol/documents/order.ts";
+import type { ReplacedKey } from "../../protocol/documents/rekey-command.ts";
 import { idOfKey, parseTrustedKey } from "../../protocol/keys/signature.ts";
 import type { Grant } from "../../protocol/tunnel/grant.ts";
 

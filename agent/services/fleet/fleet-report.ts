@@ -52,7 +52,7 @@ export interface NodeFleetStatus extends DataStatus, AccessStatus {
   readonly linkFault?: string;
   /** The id of the node that should hold the uplink, the site's connection to the fleet's broker. Only the node that chooses sets this. */
   readonly holder: string | null;
-  /** See `Cure.isCuring`. */
+  /** See `TheftRecovery.isRunning`. Boxes of earlier releases read it under this name. */
   readonly isCuring?: true;
   /** See `AppsLink.presence`. Absent if the fleet has no apps. */
   readonly apps?: object;

@@ -74,7 +74,7 @@ export class FleetService implements Service {
       });
     };
     mirror.onChanged(follow);
-    // Do not wait for the cluster, which may have no quorum until it gets the credentials in the file. See `Cure`.
+    // Do not wait for the cluster, which may have no quorum until it gets the credentials in the file. See `TheftRecovery`.
     if (siteFile !== null) follow();
   }
 
@@ -95,7 +95,7 @@ export class FleetService implements Service {
   }
 
   /** True while any box is locking out a thief. Until that is done, `enrolment` does not know of the theft. */
-  get isCuring(): boolean {
+  get isRecoveringFromTheft(): boolean {
     const others = [...this.#options.bus.peers().values()].map(
       ({ up, presence }) => up && presence?.extra?.["fleet"],
     );

@@ -7,7 +7,6 @@ import type { RevokedPerson } from "../../protocol/tunnel/grant.ts";
 import type { Admission, StoredFleet } from "./admission.ts";
 import type { AppMessage, AppsLink } from "./apps-link.ts";
 import { AppsLoader, type AppsLoaderOptions } from "./apps-loader.ts";
-import { Cure, type CureOptions } from "./cure.ts";
 import { FleetDocuments, type FleetDocumentsOptions } from "./fleet-documents.ts";
 import { assessSiteHealth, type SiteHealth, type SiteView } from "./fleet-report.ts";
 import { FleetStore } from "./fleet-store.ts";
@@ -18,13 +17,14 @@ import { RevokedAccess, type RevokedAccessOptions } from "./revoked-access.ts";
 import { SiteEnrolment, type SiteEnrolmentOptions } from "./site-enrolment.ts";
 import { type LinkOptions, SiteLink } from "./site-link.ts";
 import { SiteReporter, type SiteReporterOptions } from "./site-reporter.ts";
+import { TheftRecovery, type TheftRecoveryOptions } from "./theft-recovery.ts";
 import { type TunnelOptions, TunnelServer } from "./tunnel-server.ts";
 
 export type FleetSiteOptions = LinkOptions &
   TunnelOptions &
   RevocationsOptions &
   RevokedAccessOptions &
-  CureOptions &
+  TheftRecoveryOptions &
   SiteEnrolmentOptions &
   FleetDocumentsOptions &
   ProgramConfigurationOptions &
@@ -43,7 +43,7 @@ export class FleetSite {
   readonly #options: FleetSiteOptions;
   readonly #link: SiteLink;
   readonly #revocations: Revocations;
-  readonly #cure: Cure;
+  readonly #theftRecovery: TheftRecovery;
   readonly #tunnels: TunnelServer;
   readonly #revokedAccess: RevokedAccess;
   readonly #store: FleetStore;
@@ -59,11 +59,14 @@ export class FleetSite {
     this.#options = options;
     this.#link = new SiteLink({ ...options, scope: options.scope.child() }, this);
     this.#revocations = new Revocations({ ...options, onChanged: () => this.#revokedAccess.end() });
-    this.#cure = new Cure(options, { stored: enrolment, join: (text) => this.enroller.join(text) });
+    this.#theftRecovery = new TheftRecovery(options, {
+      stored: enrolment,
+      join: (text) => this.enroller.join(text),
+    });
     // The tunnels close before the link, because their last data needs it.
     this.#tunnels = new TunnelServer(options, {
       revocations: this.#revocations,
-      enrolment: () => this.#cure.lent ?? this.enrolment,
+      enrolment: () => this.#theftRecovery.provisionalEnrolment ?? this.enrolment,
       remoteAccess: () => this.#remoteAccess,
       publish: (frame) => this.#link.publishFrame(frame),
     });
@@ -78,7 +81,7 @@ export class FleetSite {
       programs: this.#programs,
       appsLoader: this.#appsLoader,
       onEnrolmentChanged: () => {
-        this.#cure.forgetLent();
+        this.#theftRecovery.forgetProvisional();
         return this.#link.drop(true);
       },
       onEnrolled: () => {
@@ -93,7 +96,7 @@ export class FleetSite {
       appsLoader: this.#appsLoader,
       link: this.#link,
       revocations: this.#revocations,
-      cure: this.#cure,
+      theftRecovery: this.#theftRecovery,
       health,
     });
   }
@@ -125,7 +128,7 @@ export class FleetSite {
 
   /** See `Service.lookFor`. */
   lookFor(nodeId: string): string | null {
-    return this.#link.sightings.lookFor(nodeId);
+    return this.#link.partitionedBoxes.lookFor(nodeId);
   }
 
   /** Calls `decryptApp` with the key of this site, which must be enrolled. */
@@ -148,8 +151,8 @@ export class FleetSite {
     this.#programs.reconcile();
     this.#appsLoader.inform();
     const { known } = this.#store;
-    const { lent } = this.#cure;
-    this.#link.reconcile(health, known && lent ? { ...known, enrolment: lent } : known, isStray);
+    const enrolment = this.#theftRecovery.provisionalEnrolment;
+    this.#link.reconcile(health, known && enrolment ? { ...known, enrolment } : known, isStray);
     const digests = [...health.statuses].flatMap(([id, status]) =>
       status && id !== health.nodeId ? [[id, status.revocations] as const] : [],
     );

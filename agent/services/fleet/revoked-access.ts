@@ -5,13 +5,13 @@ import type { Task } from "../../platform/async/scope.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Enrolment } from "../../protocol/documents/enrolment.ts";
 import { openRevocations, peopleAt } from "../../protocol/tunnel/grant.ts";
-import type { CureOptions } from "./cure.ts";
 import type { Revocations } from "./revocations.ts";
 import { IDLE_MS } from "./site-link.ts";
+import type { TheftRecoveryOptions } from "./theft-recovery.ts";
 
 export interface RevokedAccessOptions
   extends Pick<Context, "scope" | "logger">,
-    Pick<CureOptions, "membership"> {
+    Pick<TheftRecoveryOptions, "membership"> {
   readonly access: Pick<AccessTokens, "list" | "revoke" | "amend" | "expired" | "revokeGrants">;
   /** Called when the revoked people may have changed. */
   readonly onRevoked?: () => void;

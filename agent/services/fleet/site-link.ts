@@ -19,10 +19,10 @@ import {
 import { type Admission, admit, type Documents, documentContents, type StoredFleet } from "./admission.ts";
 import type { AppMessage, AppsLink } from "./apps-link.ts";
 import { DataSender } from "./data-sender.ts";
+import { DuplicateClusterDetector } from "./duplicate-cluster-detector.ts";
 import type { AccessStatus, NodeFleetStatus, SiteHealth } from "./fleet-report.ts";
-import { Rival } from "./rival.ts";
-import { Sightings } from "./sightings.ts";
-import { type Standing, Uplink } from "./uplink.ts";
+import { PartitionedBoxes } from "./partitioned-boxes.ts";
+import { type QuorumState, Uplink } from "./uplink.ts";
 
 /** The fallback interval for tasks that are normally woken as soon as they have work. */
 export const IDLE_MS = 60_000;
@@ -68,11 +68,11 @@ interface Site {
  * node stores incoming documents, publishes the site's report and data, relays tunnels, and moves the site to a new broker.
  */
 export class SiteLink {
-  readonly sightings: Sightings;
+  readonly partitionedBoxes: PartitionedBoxes;
   readonly #options: LinkOptions;
   readonly #site: Site;
   readonly #holder: LinkHolder;
-  readonly #rival: Rival;
+  readonly #duplicateCluster: DuplicateClusterDetector;
   readonly #storing: Task;
   readonly #requestedReport: Timeout;
   #uplink: Uplink | null = null;
@@ -82,7 +82,7 @@ export class SiteLink {
   #nextUplink: Uplink | null = null;
   /** The time since which this node has had no leader, or null while it has one. */
   #leaderlessSinceMs: number | null = null;
-  #standing: Standing = "whole";
+  #quorumState: QuorumState = "whole";
   /** True if this node chooses the holder of the uplink. */
   #isChooser = false;
   /** The documents that have arrived and are not stored yet. */
@@ -99,8 +99,8 @@ export class SiteLink {
     this.#options = options;
     this.#site = site;
     this.#holder = new LinkHolder(options);
-    this.#rival = new Rival(options.clock);
-    this.sightings = new Sightings(options.clock);
+    this.#duplicateCluster = new DuplicateClusterDetector(options.clock);
+    this.partitionedBoxes = new PartitionedBoxes(options.clock);
     this.#storing = scope.every(IDLE_MS, () => this.#storeOffered());
     this.#requestedReport = scope.timeout();
     scope.defer(() => this.drop(this.#reachable.length === 1));
@@ -112,7 +112,7 @@ export class SiteLink {
     const uplink = this.#uplink;
     const officeProblem = this.#sending?.sender.problem;
     const problems = [
-      ...this.#rival.problems,
+      ...this.#duplicateCluster.problems,
       ...this.#refused.values(),
       ...Object.entries({ broker: uplink, "next broker": this.#nextUplink }).flatMap(([subject, link]) =>
         link?.fault ? [changeProblem("head-office-is-unreachable", subject, link.fault, node)] : [],
@@ -136,12 +136,16 @@ export class SiteLink {
    */
   reconcile(health: SiteHealth, known: StoredFleet | null, isStray: boolean): void {
     this.#reachable = [...health.statuses.keys()];
-    this.#rival.reconcile(this.#reachable);
-    this.sightings.reconcile(this.#reachable);
+    this.#duplicateCluster.reconcile(this.#reachable);
+    this.partitionedBoxes.reconcile(this.#reachable);
     this.#leaderlessSinceMs =
       health.leader === null ? (this.#leaderlessSinceMs ?? this.#options.clock.nowMs()) : null;
     const hasQuorum = health.leader !== null && !isStray;
-    this.#standing = !hasQuorum ? "no quorum" : health.problems.some(needsAttention) ? "degraded" : "whole";
+    this.#quorumState = !hasQuorum
+      ? "no quorum"
+      : health.problems.some(needsAttention)
+        ? "degraded"
+        : "whole";
     if (hasQuorum && this.#uplink?.isYielding) void this.drop(false);
     if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
     else void this.drop(false);
@@ -197,7 +201,7 @@ export class SiteLink {
   get #speaksForSite(): boolean {
     const connectedMs = this.#uplink?.connectedMs ?? null;
     const since = [this.#leaderlessSinceMs ?? connectedMs, connectedMs];
-    return this.#standing !== "no quorum" || since.every((ms) => this.#msSince(ms) >= UNCONTESTED_MS);
+    return this.#quorumState !== "no quorum" || since.every((ms) => this.#msSince(ms) >= UNCONTESTED_MS);
   }
 
   #msSince(sinceMs: number | null): number {
@@ -269,7 +273,7 @@ export class SiteLink {
       onRevocations: (list) => this.#site.onRevocations(list),
       onAppMessage: (message) => this.#site.onAppMessage(message),
       onRetainedReport: (bytes, hadReported) => this.#onRetainedReport(bytes, hadReported, enrolment),
-      standing: () => this.#standing,
+      quorumState: () => this.#quorumState,
       // A refusal without a digest would count against every document that head office sends.
       onTooLarge: (name) => this.#noteFault(name, TOO_LARGE, Buffer.of()),
       onReportRequested: (withinMs) =>
@@ -280,8 +284,8 @@ export class SiteLink {
   #onRetainedReport(bytes: Buffer, hadReported: boolean, { identity }: Enrolment): void {
     const report = openReport(bytes, createPublicKey(identity));
     if (report === null) return;
-    if (hadReported) this.#rival.onReport(report, this.#options.clusterId() ?? "");
-    if (this.#standing === "no quorum") {
+    if (hadReported) this.#duplicateCluster.onReport(report, this.#options.clusterId() ?? "");
+    if (this.#quorumState === "no quorum") {
       // A report of this side's own would show head office an outage that the site may not have.
       if (!this.#speaksForSite)
         this.#uplink?.amendReport(signJson("report", this.#marked(report), [identity]));
@@ -290,15 +294,15 @@ export class SiteLink {
     const { cutOff = [] } = report;
     // A list with a box of this side is from an outage that has ended.
     if (cutOff.length === 0 || cutOff.some((id) => this.#reachable.includes(id))) return;
-    this.sightings.note(cutOff);
+    this.partitionedBoxes.note(cutOff);
     this.#options.logger.log("warn", "A box is cut off from the site, but reaches the fleet broker.", {
       ids: cutOff.map(shortId).join(),
     });
   }
 
-  /** Adds this side's boxes to the report if they have no quorum. See `Sightings`. */
+  /** Adds this side's boxes to the report if they have no quorum. See `PartitionedBoxes`. */
   #marked(report: FleetReport): FleetReport {
-    if (this.#standing !== "no quorum") return report;
+    if (this.#quorumState !== "no quorum") return report;
     return { ...report, cutOff: this.#reachable.slice(0, BOXES_MAX) };
   }
 

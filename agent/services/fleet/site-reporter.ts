@@ -7,7 +7,6 @@ import { ARCHITECTURE } from "../../protocol/artifacts/artifact-policy.ts";
 import { idOfKey } from "../../protocol/keys/signature.ts";
 import type { FleetReport } from "../../protocol/reports/report-format.ts";
 import type { AppsLoader } from "./apps-loader.ts";
-import type { Cure } from "./cure.ts";
 import type { FleetDocuments, FleetDocumentsOptions } from "./fleet-documents.ts";
 import { buildReport, findFleetProblems, type NodeFleetStatus, type SiteHealth } from "./fleet-report.ts";
 import type { FleetStore } from "./fleet-store.ts";
@@ -15,6 +14,7 @@ import { OwnTables } from "./own-tables.ts";
 import type { ProgramConfiguration } from "./program-configuration.ts";
 import type { Revocations } from "./revocations.ts";
 import { findNextBroker, type SiteLink } from "./site-link.ts";
+import type { TheftRecovery } from "./theft-recovery.ts";
 
 export interface SiteReporterOptions
   extends Pick<Context, "scope" | "clock">,
@@ -38,7 +38,7 @@ interface ReportedSite {
   readonly appsLoader: AppsLoader;
   readonly link: SiteLink;
   readonly revocations: Revocations;
-  readonly cure: Cure;
+  readonly theftRecovery: TheftRecovery;
   readonly health: () => SiteHealth | null;
 }
 
@@ -61,7 +61,7 @@ export class SiteReporter {
 
   /** The status for this node's presence, or null if the node has not loaded an enrolment. */
   get nodeStatus(): NodeFleetStatus | null {
-    const { store, documents, appsLoader, revocations, cure } = this.#site;
+    const { store, documents, appsLoader, revocations, theftRecovery } = this.#site;
     const { known } = store;
     if (known === null) return null;
     const { apps } = appsLoader;
@@ -71,7 +71,7 @@ export class SiteReporter {
     return {
       ...link,
       ...(backupAt > 0 && { backupAt }),
-      ...(cure.isCuring && { isCuring: true }),
+      ...(theftRecovery.isRunning && { isCuring: true }),
       ...(apps && { apps: apps.presence }),
       architecture: ARCHITECTURE,
       nodeVersion: process.versions.node,
@@ -100,7 +100,7 @@ export class SiteReporter {
   get report(): FleetReport | null {
     const { known } = this.#site.store;
     const health = this.#site.health();
-    // A report without the tokens' revision could make an order revoke them all.
+    // A report without the tokens' revision could make a rekey command revoke them all.
     const { revision: tokenRevision } = this.#options.access;
     if (known === null || health === null || tokenRevision === null) return null;
     const { documents, etag, enrolment } = known;

@@ -25,7 +25,7 @@ const CONNECT_TIMEOUT_MS = 30_000;
 const SETTLE_MS = 5_000;
 /** The initial range of the random reconnect delay. When a broker fails, thousands of sites must not reconnect at once. */
 const RECONNECT_MS = 60_000;
-/** The same for a degraded site. Few sites are degraded at a time. See `Standing`. */
+/** The same for a degraded site. Few sites are degraded at a time. See `QuorumState`. */
 const RECLAIM_MS = 4_000;
 const RECONNECT_MS_MAX = 300_000;
 /** A site receives few messages, and each may cost a signature check, a log line or a response. The low rate makes a flood harmless. */
@@ -59,7 +59,7 @@ const DENIED_MS_MAX = 600_000;
  * A site has one login, so if its network is split, each side's connection displaces the other's. The side with the quorum must win.
  * It misses some boxes, so it is `degraded`, and reconnects within seconds. A side with `no quorum` yields once it has been displaced.
  */
-export type Standing = "whole" | "degraded" | "no quorum";
+export type QuorumState = "whole" | "degraded" | "no quorum";
 
 interface UplinkOptions extends Context {
   readonly enrolment: Enrolment;
@@ -84,7 +84,7 @@ interface UplinkOptions extends Context {
   /** Called after each connect with the report that the broker has retained. `hadReported` says that it had accepted one from this uplink. */
   readonly onRetainedReport?: (report: Buffer, hadReported: boolean) => void;
   /** Returns the state of this box's side of the site. By default, that is `whole`. */
-  readonly standing?: () => Standing;
+  readonly quorumState?: () => QuorumState;
 }
 
 /** A site's connection to its fleet's broker. It reconnects automatically until `close` is called. */
@@ -145,7 +145,7 @@ export class Uplink {
     return this.#connectedMs;
   }
 
-  /** True while this box leaves the uplink to another side of the site. See `Standing`. */
+  /** True while this box leaves the uplink to another side of the site. See `QuorumState`. */
   get isYielding(): boolean {
     return this.#fault === YIELDED;
   }
@@ -270,9 +270,9 @@ export class Uplink {
       this.#shortCount = lastedMs < SHORT_MS ? this.#shortCount + 1 : 0;
     const isContested = this.#shortCount >= SHORT_MAX;
     if (isContested) this.keepalive.reset();
-    const standing = this.#options.standing?.();
-    const isDisplaced = standing === "no quorum" && lastedMs !== null && lastedMs < SHORT_MS;
-    const firstMs = standing === "degraded" ? RECLAIM_MS : RECONNECT_MS;
+    const quorumState = this.#options.quorumState?.();
+    const isDisplaced = quorumState === "no quorum" && lastedMs !== null && lastedMs < SHORT_MS;
+    const firstMs = quorumState === "degraded" ? RECLAIM_MS : RECONNECT_MS;
     const backoffMs = random.float() * Math.min(RECONNECT_MS_MAX, firstMs * 2 ** this.#losses);
     const waitMs = isContested ? CONTESTED_MS : isDisplaced ? YIELD_MS : backoffMs;
     this.#losses += 1;

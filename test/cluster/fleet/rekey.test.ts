@@ -146,7 +146,7 @@ t.test("head office's keys are replaced from the desk", async (t) => {
   for (const site of ["0421", "0007"]) await office.until(`fleet status ${site}`, /till 2/);
   t.equal((await office.read("audit.jsonl")).match(/key replaced/g)?.length, 6);
 
-  await t.test("an order that is on its way survives a new grant key", async (t) => {
+  await t.test("a rekey command that is on its way survives a new grant key", async (t) => {
     await office.run("site rekey 0421");
     t.match(await office.run("fleet rekey grant"), "the order for 0421");
   });

@@ -213,7 +213,7 @@ for (const engine of ENGINES)
     const carrier = await office.prepareBox("0421", "till-2");
     carrier.start();
     await until(
-      "the cure",
+      "the recovery from the theft",
       WAIT_MS,
       async () => carrier.lines.some((line) => line.includes("credentials replaced")) || null,
     );

@@ -171,7 +171,7 @@ t.test("a site is repaired from the desk, and a person only plugs in boxes", asy
     await till.during(office.until("--site 0421 status", /^HA: yes, 3 of 3/));
   });
 
-  await step("a site is cured even if the theft has cost it its quorum", async (t) => {
+  await step("a site recovers even if the theft has cost it its quorum", async (t) => {
     // This desk has not fetched the cluster key since the first theft.
     await until(
       "the survivor has every sale",

@@ -64,7 +64,7 @@ t.test("a site with a single box is rebuilt, and its old box comes back elsewher
   const fresh = await office.prepareBox("0007", "till-2");
   fresh.start();
   await new Till([fresh]).sell();
-  t.notMatch(await untilReported("till-2"), /two-clusters/, "a cluster that has ended is no rival");
+  t.notMatch(await untilReported("till-2"), /two-clusters/, "a cluster that has ended is no duplicate");
 
   old.start();
   t.match(
@@ -77,5 +77,5 @@ t.test("a site with a single box is rebuilt, and its old box comes back elsewher
   const token = await office.run("token create --join", ...fresh.adminFlags);
   old.start("--token", token.trim());
   // Head office may learn of this only ten minutes later, because a site that keeps losing its uplink backs off.
-  await fresh.untilStatus("the rival has joined", (status) => !isSplit(status));
+  await fresh.untilStatus("the duplicate cluster has joined", (status) => !isSplit(status));
 });

@@ -1,6 +1,6 @@
 import { generateKeyPairSync, type KeyObject } from "node:crypto";
 import { t } from "tap";
-import { findThefts, signOrder } from "../../../agent/protocol/documents/order.ts";
+import { findThefts, signRekeyCommand } from "../../../agent/protocol/documents/rekey-command.ts";
 import { idOfKey, parseSignedJson, signJson } from "../../../agent/protocol/keys/signature.ts";
 import { followSuccessions, isKept, signSuccession } from "../../../agent/protocol/keys/succession.ts";
 
@@ -43,13 +43,16 @@ t.test("a circle ends", async (t) => {
   t.ok(follow(first, [...chain, signSuccession(third, first, [])]));
 });
 
-t.test("a site that has missed the successions accepts an order that the new key has signed", async (t) => {
-  const present = { identity: newKey(), grantKey: first };
-  const identity = newKey();
-  const order = signOrder(
-    { keyId: idOfKey(identity), replaced: [{ keyId: idOfKey(present.identity) }] },
-    third,
-  );
-  t.strictSame(findThefts(present, { identity, order, successions: chain }), []);
-  t.throws(() => findThefts(present, { identity, order }), { code: "untrusted" });
-});
+t.test(
+  "a site that has missed the successions accepts a rekey command that the new key has signed",
+  async (t) => {
+    const present = { identity: newKey(), grantKey: first };
+    const identity = newKey();
+    const order = signRekeyCommand(
+      { keyId: idOfKey(identity), replaced: [{ keyId: idOfKey(present.identity) }] },
+      third,
+    );
+    t.strictSame(findThefts(present, { identity, order, successions: chain }), []);
+    t.throws(() => findThefts(present, { identity, order }), { code: "untrusted" });
+  },
+);

@@ -60,7 +60,7 @@ interface SiteBackupsOptions extends LedgerOptions, TurnOptions, Omit<DatabaseBa
   readonly path: string;
   readonly enrolment: () => RepositoryPlace["enrolment"];
   /** True while the site is removing stolen boxes, and does not know yet which backups are suspect. */
-  readonly isCuring: () => boolean;
+  readonly isRecoveringFromTheft: () => boolean;
   /** Returns null until Kubernetes runs on this box. */
   readonly volumes: () => BackedUpVolumes | null;
   readonly namespaceOf: (app: string) => string | null;
@@ -160,7 +160,7 @@ export class SiteBackups implements Service, BackupStore {
   list(): Promise<readonly Backup[]> {
     const { path, scope } = this.#options;
     return this.#listing.run(async () => {
-      if (this.#options.isCuring())
+      if (this.#options.isRecoveringFromTheft())
         throw new TrivetError("busy", "The site is replacing its keys after a theft.");
       const deadline = AbortSignal.timeout(LIST_MS);
       const options = { directory: join(path, "list"), signal: AbortSignal.any([scope.signal, deadline]) };

@@ -3,7 +3,7 @@ import type { Clock } from "../../platform/clock.ts";
 import { type BoxReport, type FleetReport, shortId } from "../../protocol/reports/report-format.ts";
 import { CONTESTED_MS } from "./uplink.ts";
 
-/** A rival that still runs takes the uplink again within `CONTESTED_MS`, so one that has stayed away for this long is gone. */
+/** A duplicate that still runs takes the uplink again within `CONTESTED_MS`, so one that has stayed away for this long is gone. */
 const GONE_MS = 1.5 * CONTESTED_MS;
 const NAMES_LENGTH_MAX = 200;
 
@@ -14,7 +14,7 @@ const NAMES_LENGTH_MAX = 200;
  *
  * The site does this rather than head office, whose commands see one report at a time, and keep no history.
  */
-export class Rival {
+export class DuplicateClusterDetector {
   readonly #clock: Clock;
   #seen: { readonly boxes: readonly BoxReport[]; readonly atMs: number } | null = null;
 
@@ -35,7 +35,7 @@ export class Rival {
     this.#seen = { boxes: boxes.filter(({ agent }) => agent !== null), atMs: this.#clock.nowMs() };
   }
 
-  /** Forgets a rival that is gone, or all of whose boxes are now among `nodeIds`, the reachable nodes of this cluster. */
+  /** Forgets a duplicate that is gone, or all of whose boxes are now among `nodeIds`, the reachable nodes of this cluster. */
   reconcile(nodeIds: Iterable<string>): void {
     if (this.#seen === null) return;
     const own = [...nodeIds];

@@ -9,7 +9,7 @@ const GONE_MS = CONTESTED_MS + 60_000;
  * the same time, and cannot ask each other. Instead, a side without a quorum adds its boxes to the retained report, as `cutOff`. The other
  * side finds that when it takes the uplink back. A topic of its own would need a change to the ACL of every broker.
  */
-export class Sightings {
+export class PartitionedBoxes {
   readonly #clock: Clock;
   /** Until when each box counts as running, by node id. */
   readonly #untilMs = new Map<string, number>();

@@ -24,30 +24,30 @@ const REPLACED_KEY = object({
 export type ReplacedKey = Parsed<typeof REPLACED_KEY>;
 
 /**
- * Tells a site to replace its credentials. A thief can read everything that the broker sends to the site, so the order travels on a
- * card, inside the site file that has the new credentials. The grant key signs it.
+ * Tells a site to replace its credentials. A thief can read everything that the broker sends to the site, so the command travels on a
+ * card, inside the site file that has the new credentials. The grant key signs it. Site files, signatures and the audit log call it `order`.
  */
-const ORDER = object({
+const REKEY_COMMAND = object({
   /** The id of the site's new key. */
   keyId: v.string(),
-  /** The site's earlier keys, oldest first. A card may be prepared after several orders, of which the site has seen only some. */
+  /** The site's earlier keys, oldest first. A card may be prepared after several commands, of which the site has seen only some. */
   replaced: v.array(REPLACED_KEY),
 });
-export type Order = Parsed<typeof ORDER>;
+export type RekeyCommand = Parsed<typeof REKEY_COMMAND>;
 
-export function signOrder(order: Order, grantKey: KeyObject): string {
-  return signJson("order", order, [grantKey]).toString();
+export function signRekeyCommand(command: RekeyCommand, grantKey: KeyObject): string {
+  return signJson("order", command, [grantKey]).toString();
 }
 
 /** Throws `untrusted` or `malformed-message`. */
-export function openOrder(text: string, grantKey: KeyObject, kept: Trust["kept"] = []): Order {
-  const { content, signed, signatures } = parseOrder(text);
+export function openRekeyCommand(text: string, grantKey: KeyObject, kept: Trust["kept"] = []): RekeyCommand {
+  const { content, signed, signatures } = parseRekeyCommand(text);
   if (!isKept(signed, kept)) verifySigned("order", signed, signatures, [grantKey]);
-  return parse(ORDER, content, malformed);
+  return parse(REKEY_COMMAND, content, malformed);
 }
 
 /** Verifies nothing. Throws `malformed-message`. */
-export function parseOrder(text: string): SignedJson {
+export function parseRekeyCommand(text: string): SignedJson {
   return parseSignedJson(Buffer.from(text), malformed);
 }
 
@@ -60,20 +60,21 @@ interface Credentials {
   readonly grantKey?: KeyObject;
   readonly successions?: readonly string[];
   readonly keptGrants?: Trust["kept"];
+  /** The signed `RekeyCommand`. */
   readonly order?: string;
 }
 
 /**
- * Returns the thefts that a site must undo before it replaces its `present` credentials with `next`, or null if `next` has no order to
- * replace them. Throws as `openOrder` does.
+ * Returns the thefts that a site must undo before it replaces its `present` credentials with `next`, or null if `next` has no command to
+ * replace them. Throws as `openRekeyCommand` does.
  */
 export function findThefts(present: Credentials, next: Credentials): readonly Theft[] | null {
   if (next.order === undefined || present.grantKey === undefined || next.identity.equals(present.identity))
     return null;
   // The broker no longer lets this site in, so it may not have heard that the grant key was replaced.
   const [grantKey = present.grantKey] = followSuccessions([present.grantKey], next.successions ?? []).keys;
-  // Or it has heard of a replacement that was made after the order.
-  const { keyId, replaced } = openOrder(next.order, grantKey, present.keptGrants);
+  // Or it has heard of a replacement that was made after the command.
+  const { keyId, replaced } = openRekeyCommand(next.order, grantKey, present.keptGrants);
   const nth = replaced.findIndex((each) => each.keyId === idOfKey(present.identity));
   return nth >= 0 && keyId === idOfKey(next.identity)
     ? replaced.slice(nth).flatMap(({ theft }) => theft ?? [])

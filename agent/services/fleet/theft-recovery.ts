@@ -8,26 +8,31 @@ import type { Context } from "../../platform/async/context.ts";
 import { isSignedBy, publicKeyOf, signAs } from "../../platform/crypto/identity-key.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { type Enrolment, parseEnrolment } from "../../protocol/documents/enrolment.ts";
-import { findThefts, isStaying, openOrder, type Theft } from "../../protocol/documents/order.ts";
+import {
+  findThefts,
+  isStaying,
+  openRekeyCommand,
+  type Theft,
+} from "../../protocol/documents/rekey-command.ts";
 import { shortId } from "../../protocol/reports/report-format.ts";
 
-const LEND = "fleet/lend";
+const SHARE_CREDENTIALS = "fleet/lend";
 const PROVE = "fleet/prove";
 const RETRY_MS = 2_000;
 const IDLE_MS = 10_000;
 const TIMEOUT_MS = 5_000;
 
-export interface CureOptions extends Pick<Context, "scope" | "logger"> {
+export interface TheftRecoveryOptions extends Pick<Context, "scope" | "logger"> {
   readonly nodeId: string;
   readonly bus: Pick<Bus, "peers" | "request" | "handle">;
   readonly membership: Pick<Membership, "status" | "remove" | "keys">;
   readonly clusterNodes: Pick<ClusterNodes, "list">;
   readonly access: Pick<AccessTokens, "list" | "revoke" | "amend">;
-  /** The path of a file from `trivet site create`, or null. It enrols a new site, or replaces the credentials if it has an order. */
+  /** The path of a file from `trivet site create`, or null. It enrols a new site, or replaces the credentials if it has a rekey command. */
   readonly siteFile: string | null;
 }
 
-interface CuredSite {
+interface RecoveringSite {
   /** Returns the credentials in the cluster's store, or null while they are not loaded. */
   stored(): Enrolment | null;
   /** Replaces the stored credentials with this site file. */
@@ -35,32 +40,32 @@ interface CuredSite {
 }
 
 /**
- * Carries out the `Order` in this box's site file. After a theft, it removes all nodes but those that stay, revokes the newer tokens, and
+ * Carries out the `RekeyCommand` in this box's site file. After a theft, it removes all nodes but those that stay, revokes the newer tokens, and
  * rotates the cluster key. A thief may join again meanwhile, so it repeats that until it finds nothing to do. Only then does it store the
  * new credentials, which every node replicates. Each step may be repeated after a restart.
  *
- * A site that has lost its quorum to the theft can do none of that, and the broker no longer lets it in. So this box lends the new
- * credentials to those that stay. They keep them in memory, and connect with them. The operator can then run `trivet recover`.
+ * A site that has lost its quorum to the theft can do none of that, and the broker no longer lets it in. So this box shares the new
+ * credentials with those that stay. They keep them in memory, and connect with them. The operator can then run `trivet recover`.
  */
-export class Cure {
-  readonly #options: CureOptions;
-  readonly #site: CuredSite;
-  #lent: Enrolment | null = null;
+export class TheftRecovery {
+  readonly #options: TheftRecoveryOptions;
+  readonly #site: RecoveringSite;
+  #provisional: Enrolment | null = null;
   /** The credentials that this box will store once it has locked out a thief. */
   #next: Enrolment | null = null;
   #hasRotated = false;
   #fault = "";
 
-  constructor(options: CureOptions, site: CuredSite) {
+  constructor(options: TheftRecoveryOptions, site: RecoveringSite) {
     const { scope, bus, siteFile } = options;
     this.#options = options;
     this.#site = site;
     scope.defer(
-      bus.handle(LEND, (_from, body) => {
+      bus.handle(SHARE_CREDENTIALS, (_from, body) => {
         const stored = site.stored();
         const next = parseEnrolment(Buffer.from(body).toString());
-        if (stored !== null && findThefts(stored, next) !== null && next.order !== this.#lent?.order)
-          this.#lent = next;
+        if (stored !== null && findThefts(stored, next) !== null && next.order !== this.#provisional?.order)
+          this.#provisional = next;
         return new Uint8Array();
       }),
     );
@@ -68,20 +73,20 @@ export class Cure {
   }
 
   /** The credentials to connect with in place of the stored ones, or null. */
-  get lent(): Enrolment | null {
-    return this.#lent;
+  get provisionalEnrolment(): Enrolment | null {
+    return this.#provisional;
   }
 
   /** True from before the stolen boxes are removed until the site has its new credentials. */
-  get isCuring(): boolean {
+  get isRunning(): boolean {
     const stored = this.#site.stored();
     const next = this.#next;
     return stored !== null && next !== null && !stored.identity.equals(next.identity);
   }
 
   /** Call this when the stored credentials have changed. */
-  forgetLent(): void {
-    this.#lent = null;
+  forgetProvisional(): void {
+    this.#provisional = null;
   }
 
   async #start(path: string): Promise<void> {
@@ -113,7 +118,8 @@ export class Cure {
     const stored = this.#site.stored();
     const next = parseEnrolment(text);
     if (stored?.identity.equals(next.identity)) return IDLE_MS;
-    if (membership.status().raft.leader === null) return this.#lend(text, next).then(() => RETRY_MS);
+    if (membership.status().raft.leader === null)
+      return this.#shareCredentials(text, next).then(() => RETRY_MS);
     if (stored === null) return RETRY_MS;
     const thefts = findThefts(stored, next);
     this.#next = thefts?.length ? next : null;
@@ -139,13 +145,13 @@ export class Cure {
     const { membership, clusterNodes, logger } = this.#options;
     const holders = await membership.keys.holders();
     const nodes = await clusterNodes.list();
-    const strangers = new Set<string>();
+    const untrusted = new Set<string>();
     for (const nodeId of new Set([...(holders ?? []), ...nodes.map((node) => node.nodeId)]))
-      if (!isStaying(nodeId, thefts) && !(await this.#carriesOrder(nodeId, next))) strangers.add(nodeId);
-    const removed = nodes.filter(({ nodeId }) => strangers.has(nodeId));
+      if (!isStaying(nodeId, thefts) && !(await this.#hasRekeyCommand(nodeId, next))) untrusted.add(nodeId);
+    const removed = nodes.filter(({ nodeId }) => untrusted.has(nodeId));
     if (holders === null && removed.length === 0) return false;
     // An admin's token can fetch the cluster key.
-    const isKeyKnown = (await this.#revokeTokens(thefts)) || strangers.size > 0 || !this.#hasRotated;
+    const isKeyKnown = (await this.#revokeTokens(thefts)) || untrusted.size > 0 || !this.#hasRotated;
     for (const { nodeId, name } of removed) {
       await membership.remove(nodeId, { isStolen: true });
       logger.log("audit", "Audit: node removed.", { who: "order", id: shortId(nodeId), name });
@@ -157,7 +163,7 @@ export class Cure {
   }
 
   /** True if the node has a card with the new credentials. A site that has lost two boxes gets two such cards. */
-  async #carriesOrder(nodeId: string, { identity }: Enrolment): Promise<boolean> {
+  async #hasRekeyCommand(nodeId: string, { identity }: Enrolment): Promise<boolean> {
     const { bus, nodeId: ownId } = this.#options;
     if (nodeId === ownId) return true;
     if (bus.peers().get(nodeId)?.up !== true) return false;
@@ -180,11 +186,11 @@ export class Cure {
     return newer.some(({ role }) => role === "admin");
   }
 
-  async #lend(text: string, { order = "", grantKey }: Enrolment): Promise<void> {
+  async #shareCredentials(text: string, { order: command = "", grantKey }: Enrolment): Promise<void> {
     const { bus } = this.#options;
-    // Without a quorum, this box cannot tell which orders the site has carried out. The newest theft has the newest list.
+    // Without a quorum, this box cannot tell which rekey commands the site has carried out. The newest theft has the newest list.
     const thefts = grantKey
-      ? openOrder(order, grantKey)
+      ? openRekeyCommand(command, grantKey)
           .replaced.flatMap(({ theft }) => theft ?? [])
           .slice(-1)
       : [];
@@ -192,7 +198,9 @@ export class Cure {
       ({ nodeId, up, presence }) => up && presence?.extra?.["fleet"] && isStaying(nodeId, thefts),
     );
     await Promise.all(
-      others.map(({ nodeId }) => bus.request(nodeId, LEND, Buffer.from(text), { timeoutMs: TIMEOUT_MS })),
+      others.map(({ nodeId }) =>
+        bus.request(nodeId, SHARE_CREDENTIALS, Buffer.from(text), { timeoutMs: TIMEOUT_MS }),
+      ),
     );
   }
 }
