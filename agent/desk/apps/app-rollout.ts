@@ -42,7 +42,7 @@ export async function prepareSteps(
   trials: readonly Group[],
   everyone: Group,
 ): Promise<Rollout> {
-  const { key } = app.session.shipper;
+  const { key } = app.session.publisher;
   // A rollout can only change a published document.
   if (app.copy.newest === null)
     await app.publish(signAppDocument({ ...app.document, version: app.nextVersion }, key));
@@ -162,7 +162,7 @@ class AppSubject implements Subject {
     if (state === "unhealthy" && report.isExcused)
       return { stage: "incomplete", reason: `${reason}, while a box is down` };
     if (standing.includes(reason)) return { stage: "excluded", reason: `${reason}, as before this release` };
-    const { fleet, key } = this.#app.session.shipper;
+    const { fleet, key } = this.#app.session.publisher;
     if (step !== this.#change.rollout.undo)
       this.cause ??= { site, reason, evidence: readEvidence(report, fleet.fleet, key) };
     return { stage: "failed", reason };

@@ -47,7 +47,7 @@ export function sealSecrets(
   objects: readonly Manifest[],
   { name, sealingKey, session }: PublishedApp,
 ): readonly Manifest[] {
-  const { fleet, key } = session.shipper;
+  const { fleet, key } = session.publisher;
   return objects.map((object) => {
     if (!isSecret(object)) return object;
     const { data, stringData, ...rest } = object;

@@ -77,7 +77,7 @@ export async function planDeploy(
   source: Source,
   request: DeployRequest,
 ): Promise<ReleasePlan> {
-  const name = request.name ?? session.shipper.app ?? source.name;
+  const name = request.name ?? session.publisher.app ?? source.name;
   const app = await session.open(name, findEntry(session, name, request.namespace));
   if (app.entry.tables)
     throw new UsageError(`${name} holds tables. Use trivet table publish, or choose another --name`);
@@ -213,7 +213,7 @@ export function findEntry({ catalog }: Session, name: string, wantedNamespace?: 
 }
 
 async function findArchitectures(app: PublishedApp): Promise<readonly string[]> {
-  const { broker, shipper } = app.session;
+  const { broker, publisher } = app.session;
   const reportsOf = (
     sites: ReadonlyMap<
       string,
@@ -222,7 +222,7 @@ async function findArchitectures(app: PublishedApp): Promise<readonly string[]> 
   ) => [...sites.values()].flatMap(({ report }) => report?.architectures ?? []);
   const found = reportsOf(await app.sites());
   // The sites report on an app only once it is in the catalog.
-  if (found.length === 0 && shipper.app === null) found.push(...reportsOf(await broker.reports()));
+  if (found.length === 0 && publisher.app === null) found.push(...reportsOf(await broker.reports()));
   const known = ARCHITECTURES.filter((arch) => found.includes(arch)).sort();
   return known.length > 0 ? known : [DEFAULT_ARCHITECTURE];
 }

@@ -7,7 +7,7 @@ import { messageOf } from "../../platform/trivet-error.ts";
 import type { Manifest } from "../../protocol/apps/manifest.ts";
 import { hasPlaceholder } from "../../protocol/apps/placeholders.ts";
 import { type Blob, describeBlob, type ReleaseImage } from "../../protocol/apps/release.ts";
-import { cacheDirectory } from "./shipper.ts";
+import { cacheDirectory } from "./publisher.ts";
 import { runTool } from "./source.ts";
 
 /** skopeo keeps all blobs here, so it does not download an unchanged layer again. */

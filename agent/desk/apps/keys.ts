@@ -15,8 +15,8 @@ import { readSecret } from "../fleet/publish.ts";
 import { assertAllowed } from "./contents.ts";
 import { findEntry } from "./deploy.ts";
 import type { PublishedApp } from "./published-app.ts";
+import { asOperator, type TeamKey } from "./publisher.ts";
 import { type Access, type AppRequest, Session } from "./session.ts";
-import { asOperator, type TeamKey } from "./shipper.ts";
 
 export interface KeyRequest extends AppRequest {
   /** Tells the team's keys apart. */
@@ -77,7 +77,7 @@ async function createKey(
   { name, lifeMs }: KeyRequest,
 ): Promise<Output> {
   const { document } = app;
-  const { fleet, broker, authorities, registry, hasServer } = session.shipper.fleet;
+  const { fleet, broker, authorities, registry, hasServer } = session.publisher.fleet;
   if (entry.namespace === "default")
     throw new UsageError("Every `writer` may edit the namespace default, so it cannot belong to a team");
   // From now on the sites apply every release of this app with the team's rights, also the one that is running.
@@ -98,7 +98,7 @@ async function createKey(
     authorities,
     registry: registry ?? "",
     password,
-    artifactKey: publicPem(session.shipper.key),
+    artifactKey: publicPem(session.publisher.key),
     key: `${privateKey.export({ type: "pkcs8", format: "pem" })}`,
   };
   const file = `${app.name}-${name}.key`;
@@ -132,9 +132,9 @@ export interface SealRequest extends AppRequest {
 export async function sealSecret({ access, app: name, site }: SealRequest): Promise<Output> {
   const plain = await readSecret(`trivet app seal ${name}`);
   await using session = await Session.connect(access);
-  const { fleet } = session.shipper;
+  const { fleet } = session.publisher;
   const app = await session.open(name, findEntry(session, name));
-  if (site !== undefined && session.shipper.app !== null)
+  if (site !== undefined && session.publisher.app !== null)
     throw new UsageError("Only the operator has the keys of single sites");
   const key =
     site === undefined
@@ -146,8 +146,8 @@ export async function sealSecret({ access, app: name, site }: SealRequest): Prom
 
 /** Replaces the sealing key, and lists the secrets that whoever had the old one can read. An interrupted run can be repeated. */
 export async function rekeySealing(connection: Connection): Promise<Output> {
-  const shipper = asOperator(knownFleet(), artifactKeyFlag("artifact-key").read());
-  await using session = await Session.connect({ connection }, shipper);
+  const publisher = asOperator(knownFleet(), artifactKeyFlag("artifact-key").read());
+  await using session = await Session.connect({ connection }, publisher);
   const next = generateKeyPairSync("ed25519").privateKey.export({ type: "pkcs8", format: "pem" });
   const pems = `${next}${readTextFile(SEALING_KEY)}`;
   await recordAtDesk("key replaced", { key: "sealing" });

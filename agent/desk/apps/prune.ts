@@ -5,8 +5,8 @@ import { type Connection, findOfficeLogin } from "../../server/fleet/with-broker
 import { artifactKeyFlag } from "../fleet/directory/secrets.ts";
 import { listSoftware } from "../fleet/install.ts";
 import { ARTIFACTS, Repository } from "../fleet/registry.ts";
+import { asOperator } from "./publisher.ts";
 import { Session } from "./session.ts";
-import { asOperator } from "./shipper.ts";
 
 export interface PruneRequest {
   readonly connection: Connection;
@@ -25,8 +25,8 @@ export async function prune({ connection, keep }: PruneRequest): Promise<Output>
     for (const tag of unused) await repository.remove(tag);
     return unused.length;
   };
-  const shipper = asOperator(fleet, artifactKeyFlag("artifact-key").read());
-  await using session = await Session.connect({ connection }, shipper);
+  const publisher = asOperator(fleet, artifactKeyFlag("artifact-key").read());
+  await using session = await Session.connect({ connection }, publisher);
   let releases = 0;
   for (const name of session.names) {
     const { repository, document } = await session.open(name);

@@ -19,7 +19,7 @@ import { FLEET_FILE } from "../../server/fleet/fleet-file.ts";
 import { Copy } from "../../server/fleet/published.ts";
 import type { Repository } from "../fleet/registry.ts";
 import { nextVersion } from "../fleet/signers.ts";
-import type { Shipper } from "./shipper.ts";
+import type { Publisher } from "./publisher.ts";
 
 /** The tag under which the registry has a copy of the document. A team has no directory for one, and a broker may lose its messages. */
 const DOCUMENT_TAG = "document";
@@ -35,7 +35,7 @@ export interface AppAtSite {
 
 /** What an app needs of a `Session`. */
 interface Session {
-  readonly shipper: Shipper;
+  readonly publisher: Publisher;
   readonly broker: FleetBroker;
   readonly artifactKeys: readonly KeyObject[];
 }
@@ -61,7 +61,7 @@ export class PublishedApp {
   #following: Promise<void> | null = null;
 
   constructor({ session, name, entry, sealingKey, repository }: PublishedAppOptions) {
-    const { fleet } = session.shipper.fleet;
+    const { fleet } = session.publisher.fleet;
     this.session = session;
     this.name = name;
     this.entry = entry;
@@ -79,7 +79,9 @@ export class PublishedApp {
   /** An app that was never deployed has an empty document, with the version 0. */
   get document(): AppDocument {
     const empty = { version: 0, latest: null, all: NOT_INSTALLED, sites: {} };
-    return this.copy.newest?.content ?? { fleet: this.session.shipper.fleet.fleet, app: this.name, ...empty };
+    return (
+      this.copy.newest?.content ?? { fleet: this.session.publisher.fleet.fleet, app: this.name, ...empty }
+    );
   }
 
   /** The version for the next document. */
@@ -158,7 +160,7 @@ export class PublishedApp {
   async sites(): Promise<ReadonlyMap<string, AppAtSite>> {
     this.#following ??= this.#follow();
     await this.#following;
-    const { app, fleet } = this.session.shipper;
+    const { app, fleet } = this.session.publisher;
     for (const [site, known] of this.#sites) {
       if (known.signed === null) continue;
       const key = app === null ? parseTrustedKey(fleet.sites[site]?.key ?? "", FLEET_FILE) : this.sealingKey;
@@ -168,19 +170,19 @@ export class PublishedApp {
   }
 
   async #follow(): Promise<void> {
-    const { broker, shipper } = this.session;
-    const { fleet, hasServer } = shipper.fleet;
+    const { broker, publisher } = this.session;
+    const { fleet, hasServer } = publisher.fleet;
     const unknown = () => ({ isOnline: false, signed: null, report: null });
     for (const site of broker.sites) this.#sites.set(site, unknown());
     // Cloud brokers send no retained message for a wildcard. Our own limits the number of subscriptions instead.
-    const filters = (hasServer || shipper.app !== null ? ["+"] : broker.sites).flatMap((site) => {
+    const filters = (hasServer || publisher.app !== null ? ["+"] : broker.sites).flatMap((site) => {
       const { online, appReport } = fleetTopics({ fleet, site });
       return [online, appReport + this.name];
     });
     await broker.follow(filters, (topic, payload) => {
       const [site = "", kind] = topic.split("/").slice(5);
       if (
-        shipper.app !== null &&
+        publisher.app !== null &&
         !this.#sites.has(site) &&
         PLAIN_NAME.test(site) &&
         this.#sites.size < SITES_MAX

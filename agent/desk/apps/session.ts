@@ -24,7 +24,7 @@ import { readSealingKeys, SEALING_KEY } from "../fleet/directory/secrets.ts";
 import { Repository, readSitesLogin } from "../fleet/registry.ts";
 import { nextVersion } from "../fleet/signers.ts";
 import { PublishedApp } from "./published-app.ts";
-import { readShipper, type Shipper } from "./shipper.ts";
+import { type Publisher, readPublisher } from "./publisher.ts";
 
 /** Who runs an `app` command, and how they reach the fleet. */
 export interface Access {
@@ -40,7 +40,7 @@ export interface AppRequest {
 }
 
 interface SessionOptions {
-  readonly shipper: Shipper;
+  readonly publisher: Publisher;
   readonly broker: FleetBroker;
   readonly login: BrokerUrl["login"];
   readonly access: Access;
@@ -48,35 +48,37 @@ interface SessionOptions {
 
 /** One connection to the fleet's broker, and the catalog of apps that it has. Disposing it disconnects. */
 export class Session {
-  readonly shipper: Shipper;
+  readonly publisher: Publisher;
   readonly broker: FleetBroker;
   readonly access: Access;
   readonly #login: BrokerUrl["login"];
   readonly #copy: Copy<Catalog>;
   #held = new AsyncDisposableStack();
 
-  /** Connects to the broker as the shipper, and reads the catalog. */
-  static async connect(access: Access, shipper = readShipper(access.keyFile)): Promise<Session> {
+  /** Connects to the broker as the publisher, and reads the catalog. */
+  static async connect(access: Access, publisher = readPublisher(access.keyFile)): Promise<Session> {
     await using held = new AsyncDisposableStack();
-    const login = await shipper.takeLogin(held);
-    const broker = await openBroker(shipper.fleet, () => login, access.connection).catch((cause: unknown) => {
-      throw shipper.app !== null && login !== null ? explainToTeam(cause) : cause;
-    });
+    const login = await publisher.takeLogin(held);
+    const broker = await openBroker(publisher.fleet, () => login, access.connection).catch(
+      (cause: unknown) => {
+        throw publisher.app !== null && login !== null ? explainToTeam(cause) : cause;
+      },
+    );
     held.defer(() => broker.close());
-    const session = await new Session({ shipper, broker, login, access }).refresh();
+    const session = await new Session({ publisher, broker, login, access }).refresh();
     session.#held = held.move();
     return session;
   }
 
-  private constructor({ shipper, broker, login, access }: SessionOptions) {
-    const { fleet } = shipper.fleet;
+  private constructor({ publisher, broker, login, access }: SessionOptions) {
+    const { fleet } = publisher.fleet;
     this.access = access;
     this.#login = login;
-    this.shipper = shipper;
+    this.publisher = publisher;
     this.broker = broker;
     this.#copy = new Copy({
       topic: fleetTopics({ fleet, site: "" }).catalog,
-      file: shipper.app === null ? "apps.json" : null,
+      file: publisher.app === null ? "apps.json" : null,
       open: (bytes) => openCatalog(bytes, fleet, this.#trust(parseCatalog(bytes))),
       versionOf: ({ version }) => version,
     });
@@ -100,15 +102,15 @@ export class Session {
     return this.#trust(this.catalog);
   }
 
-  /** The names of the apps that the shipper may see. */
+  /** The names of the apps that the publisher may see. */
   get names(): readonly string[] {
-    return Object.keys(this.catalog?.apps ?? {}).filter((name) => (this.shipper.app ?? name) === name);
+    return Object.keys(this.catalog?.apps ?? {}).filter((name) => (this.publisher.app ?? name) === name);
   }
 
   /** True if the fleet's directory has another registry than the catalog, or another login for it. */
   get hasNewRegistry(): boolean {
     const { catalog } = this;
-    const { app, fleet } = this.shipper;
+    const { app, fleet } = this.publisher;
     if (app !== null || catalog === null) return false;
     const scope = { fleet: fleet.fleet, app: REGISTRY_LOGIN };
     const login = catalog.login ? unseal(catalog.login, readSealingKeys(), scope) : null;
@@ -117,17 +119,17 @@ export class Session {
 
   /** Reads the catalog. The operator publishes it again if the broker has lost it. */
   async refresh(): Promise<this> {
-    const { broker, shipper } = this;
+    const { broker, publisher } = this;
     const retained = await broker.retainedOn(this.#copy.topic);
     const newest = this.#copy.update(retained);
-    if (shipper.app === null && newest !== null && !retained?.equals(newest.bytes)) {
+    if (publisher.app === null && newest !== null && !retained?.equals(newest.bytes)) {
       if (readSealingKeys().length > 1) await this.sendSealingKeys();
       await broker.retain(this.#copy, newest.bytes);
     }
-    if (newest !== null || (shipper.app === null && retained === null)) return this;
+    if (newest !== null || (publisher.app === null && retained === null)) return this;
     throw new TrivetError(
       "untrusted",
-      shipper.app === null
+      publisher.app === null
         ? "The list of apps on the broker is not signed with this artifact key. Use the fleet's current one."
         : "The broker has no valid list of apps. The operator publishes it again with trivet app list.",
     );
@@ -135,7 +137,7 @@ export class Session {
 
   /** Retains the sealing keys for each site. A site needs that only if the key has changed since it was enrolled. */
   async sendSealingKeys(): Promise<void> {
-    const { fleet, sites } = this.shipper.fleet;
+    const { fleet, sites } = this.publisher.fleet;
     const pems = readTextFile(SEALING_KEY);
     for (const [site, { key }] of Object.entries(sites)) {
       const own = { fleet, site, identity: parseTrustedKey(key, FLEET_FILE) };
@@ -146,10 +148,10 @@ export class Session {
   /** Replaces entries of the catalog, and brings the rest of it up to date with the fleet's directory. Hold the directory's lock. */
   async publishCatalog(
     entries: Readonly<Record<string, CatalogEntry>>,
-    key = this.shipper.key,
+    key = this.publisher.key,
   ): Promise<void> {
     await this.refresh();
-    const { fleet, registry, successions } = this.shipper.fleet;
+    const { fleet, registry, successions } = this.publisher.fleet;
     if (registry === null)
       throw new UsageError('This fleet has no registry. Put its URL into "registry" in fleet.json');
     const [sealingKey] = readSealingKeys();
@@ -166,10 +168,11 @@ export class Session {
     await this.broker.retain(this.#copy, signCatalog(catalog, key));
   }
 
-  /** Reads an app's document. Rejects with a `UsageError` if the shipper has no such app. `entry` stands in for the catalog's. */
+  /** Reads an app's document. Rejects with a `UsageError` if the publisher has no such app. `entry` stands in for the catalog's. */
   async open(name: string, entry?: CatalogEntry): Promise<PublishedApp> {
-    const { shipper } = this;
-    if ((shipper.app ?? name) !== name) throw new UsageError(`This key is only for the app ${shipper.app}`);
+    const { publisher } = this;
+    if ((publisher.app ?? name) !== name)
+      throw new UsageError(`This key is only for the app ${publisher.app}`);
     const known = entry ?? (this.catalog ? entryOf(this.catalog, name) : undefined);
     if (known === undefined)
       throw new UsageError(
@@ -177,20 +180,20 @@ export class Session {
           ? `The fleet has no app ${name}${didYouMean(name, this.names)}`
           : "Name the app. To list them, run trivet app list",
       );
-    const isListed = known.team?.keys.some(({ key }) => key === formatKeyLine(shipper.key));
-    if (shipper.app !== null && !isListed)
+    const isListed = known.team?.keys.some(({ key }) => key === formatKeyLine(publisher.key));
+    if (publisher.app !== null && !isListed)
       throw new TrivetError("refused", "This key has been revoked or replaced.");
     const sealingKey = this.catalog ? keyOfLine(this.catalog.sealingKey) : readSealingKeys()[0];
     const fleet = {
-      ...shipper.fleet,
-      ...(shipper.app !== null && this.catalog && { registry: this.catalog.registry }),
+      ...publisher.fleet,
+      ...(publisher.app !== null && this.catalog && { registry: this.catalog.registry }),
     };
     const repository = new Repository(fleet, `apps/${name}`, this.#login, this.access.connection);
     return new PublishedApp({ session: this, name, entry: known, sealingKey, repository }).refresh();
   }
 
   #trust(catalog: Catalog | null): readonly KeyObject[] {
-    const { artifactKey, app, fleet } = this.shipper;
+    const { artifactKey, app, fleet } = this.publisher;
     // While `trivet fleet rekey artifact` runs, the operator has both keys.
     return app === null
       ? [artifactKey, ...followSuccessions([artifactKey], fleet.successions?.artifact ?? []).keys]

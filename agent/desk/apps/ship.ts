@@ -150,7 +150,7 @@ export function draftRelease(
   const number = Math.min(document.latest?.number ?? 0, document.version) + 1;
   const release = {
     at: Math.floor(Date.now() / 1_000),
-    by: session.shipper.name,
+    by: session.publisher.name,
     description,
     previous: document.latest,
     replaces: document.all.release?.number ?? null,

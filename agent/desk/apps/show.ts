@@ -213,7 +213,7 @@ export async function history(request: AppRequest): Promise<Output> {
 }
 
 async function rateSites(app: PublishedApp) {
-  const { fleet, key } = app.session.shipper;
+  const { fleet, key } = app.session.publisher;
   const rated = Array.from(await app.sites(), ([site, { isOnline, report }]) => {
     const { wanted = null, running = null, failing = null, lastFailure = null, refusal } = report ?? {};
     const isBehind =

@@ -62,12 +62,12 @@ export async function claimTables(
     if (tables.indexOf(table) < nth) throw new UsageError(`The table ${table} is named twice`);
   }
   const owners = tables.map((table) => findOwner(session, table));
-  const name = session.shipper.app ?? owners.find(Boolean) ?? `table-${tables[0]?.replaceAll("_", "-")}`;
+  const name = session.publisher.app ?? owners.find(Boolean) ?? `table-${tables[0]?.replaceAll("_", "-")}`;
   const added = tables.filter((_, nth) => owners[nth] !== name);
   const before = session.catalog?.apps[name]?.takesOver ?? [];
   const taken = takesOver ? tables.filter((table) => !before.includes(table)) : [];
   if (added.length + taken.length === 0) return { app: await session.open(name), entries: {} };
-  if (session.shipper.app !== null)
+  if (session.publisher.app !== null)
     throw new UsageError(
       `This key may not ${added[0] ? `publish ${added[0]}` : "take over a table"}. The operator allows that with trivet table key`,
     );

@@ -226,9 +226,9 @@ function assertReadable({ name, document }: PublishedApp, current: Release | nul
 }
 
 /** It is no error, since a list may be published before its sites get their label. A team cannot read the labels. */
-async function warnIfUnmatched({ broker, shipper }: Session, conditions: List["for"]): Promise<void> {
-  if (isDefault(conditions) || shipper.app !== null) return;
-  const { fleet } = shipper.fleet;
+async function warnIfUnmatched({ broker, publisher }: Session, conditions: List["for"]): Promise<void> {
+  if (isDefault(conditions) || publisher.app !== null) return;
+  const { fleet } = publisher.fleet;
   const documents = await broker.documents(broker.sites);
   const matches = (site: string) =>
     ruleMatches({ for: conditions, set: {} }, { fleet, site, node: null }, documents.get(site)?.labels ?? {});

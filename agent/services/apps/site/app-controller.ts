@@ -13,9 +13,9 @@ import { Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { AppObjects, pathsWithout, withHashes } from "./app-objects.ts";
 import { changeState, isSameRevision, type Revision, type SiteApp, type Trouble } from "./app-state.ts";
 import { type AppAccess, isDenied } from "./app-tokens.ts";
+import { ErrorRecorder } from "./error-recorder.ts";
 import { Installation } from "./installation.ts";
 import { pruneRestored } from "./inventory.ts";
-import { Setbacks } from "./setbacks.ts";
 import { Watchdog } from "./watchdog.ts";
 
 const CHECK_MS = 10_000;
@@ -46,13 +46,13 @@ export class AppController {
   #apps: readonly SiteApp[] = [];
   /** Each app's watchdog, and what it was made for. */
   readonly #watchdogs = new Map<string, { readonly input: string; readonly watchdog: Watchdog }>();
-  readonly #setbacks: Setbacks;
+  readonly #errorRecorder: ErrorRecorder;
   #disturbance = { boxes: "", atMs: 0 };
 
   constructor(options: AppControllerOptions) {
     this.#options = options;
     this.#reconciler = new Reconciler(options, () => undefined);
-    this.#setbacks = new Setbacks(options, () => "a request to Kubernetes keeps failing");
+    this.#errorRecorder = new ErrorRecorder(options, () => "a request to Kubernetes keeps failing");
   }
 
   /** Starts whatever is due. Call it about once a second. */
@@ -69,7 +69,7 @@ export class AppController {
       this.#reconciler.ensure(
         `look after ${name}`,
         input,
-        () => this.#setbacks.watch(app, () => this.#tend(name)),
+        () => this.#errorRecorder.watch(app, () => this.#reconcileApp(name)),
         CHECK_MS,
       );
     }
@@ -84,7 +84,7 @@ export class AppController {
     this.#reconciler.sweep();
   }
 
-  async #tend(name: string): Promise<void> {
+  async #reconcileApp(name: string): Promise<void> {
     const { objects, access, client, random } = this.#options;
     const known = this.#apps.find((each) => each.name === name);
     const admin = client();
@@ -136,7 +136,7 @@ export class AppController {
   /** Resolves with true if the revision has become ready or has failed, and with false if it has to wait. */
   #install(app: SiteApp, cluster: AppObjects, revision: Revision): Promise<boolean> {
     const { objects, isImported } = this.#options;
-    return this.#setbacks.install(app.name, revision, async () => {
+    return this.#errorRecorder.install(app.name, revision, async () => {
       const installation = this.#installation(app, cluster, revision);
       await changeState(objects, app.name, () => ({ wait: null }));
       if (installation === null || !isImported(revision.release)) return false;

@@ -10,7 +10,7 @@ import { Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { ArtifactCache, type CacheOptions } from "../../update/artifact-cache.ts";
 import { changeState, isSameRevision, type Revision, type SiteApp } from "../site/app-state.ts";
 import { locate } from "../site/downloads.ts";
-import { Setbacks } from "../site/setbacks.ts";
+import { ErrorRecorder } from "../site/error-recorder.ts";
 import { areInEffect, type WantedTable } from "./guards.ts";
 import { switchTables, type TableSwitch } from "./switch-tables.ts";
 import { TableCopy } from "./table-copy.ts";
@@ -38,7 +38,7 @@ export interface TableControllerOptions extends Omit<CacheOptions, "peers" | "me
 export class TableController {
   readonly #options: TableControllerOptions;
   readonly #reconciler: Reconciler;
-  readonly #setbacks: Setbacks;
+  readonly #errorRecorder: ErrorRecorder;
   readonly #cache: ArtifactCache;
   #apps: readonly SiteApp[] = [];
   /** The hashes of the blobs that each app's last attempt has asked for, unless that has succeeded. The next one may need them again. */
@@ -50,7 +50,7 @@ export class TableController {
   constructor(options: TableControllerOptions) {
     this.#options = options;
     this.#reconciler = new Reconciler(options, () => undefined);
-    this.#setbacks = new Setbacks(options, messageOf);
+    this.#errorRecorder = new ErrorRecorder(options, messageOf);
     this.#cache = new ArtifactCache({ ...options, method: "tables/blob", peers: () => new Map() });
   }
 
@@ -68,20 +68,20 @@ export class TableController {
       this.#reconciler.ensure(
         `publish ${name}`,
         input,
-        () => this.#setbacks.watch(app, () => this.#tend(app)),
+        () => this.#errorRecorder.watch(app, () => this.#reconcileApp(app)),
         CHECK_MS,
       );
     }
     this.#reconciler.sweep();
   }
 
-  async #tend(app: SiteApp): Promise<void> {
+  async #reconcileApp(app: SiteApp): Promise<void> {
     const { name, wanted, state } = app;
     if (wanted === null) return state.good || state.begun ? this.#remove(app) : undefined;
     const isNew = ![state.good, state.failure?.revision].some((each) => isSameRevision(each, wanted));
     let isOver = false;
     try {
-      isOver = isNew && (await this.#setbacks.install(name, wanted, () => this.#install(app, wanted)));
+      isOver = isNew && (await this.#errorRecorder.install(name, wanted, () => this.#install(app, wanted)));
     } finally {
       // A download may fail for days, and a restore must not leave old rows in effect for that long.
       if (!isOver && state.good !== null) await this.#repair(app, state.good, isNew ? wanted : null);
@@ -97,7 +97,7 @@ export class TableController {
       throw new TrivetError("value-missing", `the list of apps does not let it publish ${foreign.name}`);
     await changeState(objects, app.name, () => ({ wait: null, begun: { revision, hooks: 0 } }));
     // A person who asks for another attempt may suspect that the tables are not what their guards say.
-    await this.#bring(app, ownedBy(app, tables), revision.attempt !== app.state.good?.attempt);
+    await this.#applyTables(app, ownedBy(app, tables), revision.attempt !== app.state.good?.attempt);
     await changeState(objects, app.name, () => ({
       good: revision,
       readyMs: clock.wallMs(),
@@ -126,7 +126,7 @@ export class TableController {
       if (later === null || (await areInEffect(sql, ownedBy(app, later)))) return;
     }
     try {
-      await this.#bring(app, tables);
+      await this.#applyTables(app, tables);
     } catch (error) {
       const trouble = { reason: messageOf(error).slice(0, REASON_LENGTH_MAX) };
       if (isTrivetError(error, "release-failed")) await changeState(objects, name, () => ({ trouble }));
@@ -136,7 +136,7 @@ export class TableController {
   }
 
   async #remove(app: SiteApp): Promise<void> {
-    await this.#bring(app, ownedBy(app, []));
+    await this.#applyTables(app, ownedBy(app, []));
     await changeState(this.#options.objects, app.name, () => ({
       good: null,
       begun: null,
@@ -148,7 +148,7 @@ export class TableController {
   }
 
   /** Loads the tables, and switches to them. Rejects with `failed` if the app's goal changes first. */
-  async #bring(app: SiteApp, tables: readonly WantedTable[], isThorough = false): Promise<void> {
+  async #applyTables(app: SiteApp, tables: readonly WantedTable[], isThorough = false): Promise<void> {
     const { sql } = this.#options;
     this.#needed.set(app.name, []);
     this.#attempts += 1;

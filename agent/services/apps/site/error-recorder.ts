@@ -5,18 +5,18 @@ import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../../../protocol/apps/a
 import { REPORT_DELAY_MS } from "../../kubernetes/node/reconciler.ts";
 import { changeState, type Revision, type SiteApp } from "./app-state.ts";
 
-interface SetbacksOptions extends Pick<Context, "clock" | "logger"> {
+interface ErrorRecorderOptions extends Pick<Context, "clock" | "logger"> {
   readonly objects: RecordStore;
 }
 
 /** Records a controller's errors in the apps' state, so that head office sees why the site makes no progress. */
-export class Setbacks {
-  readonly #options: SetbacksOptions;
+export class ErrorRecorder {
+  readonly #options: ErrorRecorderOptions;
   readonly #describe: (error: unknown) => string;
   readonly #failingSinceMs = new Map<string, number>();
 
   /** `describe` returns the `Trouble.reason` for an error that does not pass. */
-  constructor(options: SetbacksOptions, describe: (error: unknown) => string) {
+  constructor(options: ErrorRecorderOptions, describe: (error: unknown) => string) {
     this.#options = options;
     this.#describe = describe;
   }

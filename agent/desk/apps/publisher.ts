@@ -43,7 +43,7 @@ const TEAM_KEY = object({
 export type TeamKey = Parsed<typeof TEAM_KEY>;
 
 /** Whoever runs an `app` command: the operator in the fleet's directory, or a team with its key. */
-export interface Shipper {
+export interface Publisher {
   /** A team knows no sites, and none of the fleet's other keys. */
   readonly fleet: Fleet;
   /** The only app that a team may ship. Null for the operator. */
@@ -58,7 +58,7 @@ export interface Shipper {
 }
 
 /** Reads the key in `path`, or else the default one. Throws a `UsageError`, or `refused` for a malformed key. */
-export function readShipper(path: string | undefined): Shipper {
+export function readPublisher(path: string | undefined): Publisher {
   const found = parseJsonObject(
     path === undefined ? (process.env["TRIVET_APP_KEY"] ?? "") : readTextFile(path),
   );
@@ -70,7 +70,7 @@ export function readShipper(path: string | undefined): Shipper {
   );
 }
 
-export function asOperator(fleet: Fleet, key: KeyObject): Shipper {
+export function asOperator(fleet: Fleet, key: KeyObject): Publisher {
   const login = findOfficeLogin("rollout");
   return {
     fleet,
@@ -93,7 +93,7 @@ function asTeam({
   registry,
   password,
   ...keys
-}: TeamKey): Shipper {
+}: TeamKey): Publisher {
   const expiresMs = 1_000 * expiresS;
   const advice = `The operator renews it with trivet app key ${app} --name ${name}`;
   if (expiresMs <= Date.now()) throw new UsageError(`This key has expired. ${advice}`);
