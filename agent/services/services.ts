@@ -457,7 +457,7 @@ async function runKubernetes(
     kv: node.cluster.datastore.kv,
     failover,
     isCordoned: () => updates.isCordoned,
-    isUpdating: () => updates.hasTurn,
+    isUpdating: () => updates.holdsLock,
     serveSql: api.openNetwork,
     readMetrics: api.readMetrics,
     enrolment: () => fleet.enrolment,

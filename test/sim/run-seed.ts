@@ -34,7 +34,7 @@ import { SimRandom } from "./model/sim-random.ts";
 import { StreamClients } from "./model/stream-clients.ts";
 import { NOBODY, World } from "./model/world.ts";
 import { runTransactions } from "./transaction-run.ts";
-import { runTurns } from "./turn-run.ts";
+import { runUpdateLock } from "./update-lock-run.ts";
 
 export interface SeedResult {
   readonly seed: number;
@@ -69,7 +69,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     (seed % 3 === 1 ? await runDamage(seed, log) : null) ??
     (seed % 3 === 2 ? await runTransactions(seed, log) : null) ??
     (await runFence(seed, log)) ??
-    (await runTurns(seed, log));
+    (await runUpdateLock(seed, log));
   const random = new SimRandom(seed);
   const streams = new Map<string, SimRandom>();
   const streamOf = (purpose: string): SimRandom => {

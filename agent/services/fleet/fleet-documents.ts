@@ -147,7 +147,7 @@ export class FleetDocuments {
         this.sentTopics = [send, ...known.revokedSends].flatMap((each) => each?.topics ?? []);
         const applySettings = async () => apply(openSettings(settings, enrolment));
         // Apply the settings first, because they may set the update window. Pass the documents to the updater even if the settings fail,
-        // because a box that holds the turn must continue its update.
+        // because a box that holds the update lock must continue its update.
         this.#waiting = await applySettings().finally(() => updates.follow({ enrolment, documents, etag }));
         await programs.writeFiles(documents, enrolment);
         this.#appliedEtag = etag;

@@ -14,7 +14,7 @@ import { planMinorUpgrade } from "./readiness.ts";
 import { releaseProblem } from "./report.ts";
 import { findFailure, type Release, SETTINGS_RELEASE, type SiteState, type Wanted } from "./site-state.ts";
 import type { Job, Staged } from "./staging.ts";
-import type { Candidate } from "./turn.ts";
+import type { Candidate } from "./update-locker.ts";
 
 /** The input to planning that comes from the fleet's documents, the channel and the stored `SiteState`. */
 export interface Goal {
@@ -42,7 +42,7 @@ export interface Situation extends Goal {
   readonly files: readonly CachedFile[];
   /** The boxes that run Kubernetes. Empty if this box does not. */
   readonly boxes: readonly BoxReport[];
-  /** Why this box cannot install packages now, or null. Waiting for the turn does not count as an obstacle. */
+  /** Why this box cannot install packages now, or null. Waiting for the lock does not count as an obstacle. */
   readonly obstacle: string | null;
 }
 
@@ -53,7 +53,7 @@ export interface Plan {
   readonly kept: readonly string[];
   /** The packages that are ready, in the order of `rankOf`. Empty while another artifact is still being downloaded. */
   readonly candidates: readonly Candidate[];
-  /** True if this box is waiting for the turn: it has no obstacle, and it has packages ready or is still downloading. */
+  /** True if this box is waiting for the lock: it has no obstacle, and it has packages ready or is still downloading. */
   readonly isQueued: boolean;
   readonly problems: readonly Problem[];
 }
@@ -123,11 +123,11 @@ export function planRestart({ state, node, pending, attempt, obstacle }: Restart
     return { ...idle, problems: [releaseProblem("a-change-has-failed", { ...failure, why })] };
   }
   const why = obstacle ?? "waiting for its turn to restart";
-  const hasTurn = state.turn?.nodeId === node.id && state.turn.release.name === SETTINGS_RELEASE;
+  const holdsLock = state.turn?.nodeId === node.id && state.turn.release.name === SETTINGS_RELEASE;
   return {
     candidates: [{ release, drain: false, path: "" }],
     isQueued: obstacle === null,
-    problems: hasTurn ? [] : [releaseProblem("an-update-is-pending", { release, node: node.name, why })],
+    problems: holdsLock ? [] : [releaseProblem("an-update-is-pending", { release, node: node.name, why })],
   };
 }
 

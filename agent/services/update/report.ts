@@ -28,7 +28,7 @@ export const NO_UPDATES: NodeUpdates = {
 
 /** The site's update status as one agent sees it. It is part of `/status` and `/overview`. */
 export interface UpdateReport extends SoftwareReport {
-  /** The name of the box that has the turn. */
+  /** The name of the box that holds the lock. */
   readonly turn: string | null;
   /** True if the installer has responded to this agent's last request. */
   readonly hasInstaller?: boolean;
@@ -59,7 +59,7 @@ export function buildUpdateReport(nodes: readonly NodeUpdates[], { turn }: SiteS
  * for as long as some box is asked to install that release, and that box announces it.
  */
 export function listUpdateProblems(nodes: readonly NodeUpdates[], { turn }: SiteState): readonly Problem[] {
-  // The turn comes from the stored state, because the box that has it may be restarting.
+  // The lock comes from the stored state, because the box that has it may be restarting.
   const holding = turn
     ? [releaseProblem("an-update-is-running", { ...turn, why: `${turn.step} in its turn` })]
     : [];

@@ -10,7 +10,7 @@ import type { FailoverStatus } from "../failover/failure-detector.ts";
 import type { FleetStatus } from "../fleet/fleet-service.ts";
 import type { KubernetesReport } from "../kubernetes/report.ts";
 import type { InstallRequest } from "./transaction.ts";
-import type { TurnInstaller, TurnTransaction } from "./turn.ts";
+import type { InstallerTransaction, UpdateInstaller } from "./update-locker.ts";
 
 export interface RestartsOptions extends Context {
   readonly nodeId: string;
@@ -28,17 +28,17 @@ const STEADY_MS = 20_000;
 const DEADLINE_MS = 300_000;
 
 /**
- * Gives the agent the fleet's settings that need a restart. To `Turns`, this is one more installer. Its installation restarts the agent
- * with the new settings, and its transaction is their trial (see `LiveSettings`), which `verifyTrial` decides.
+ * Gives the agent the fleet's settings that need a restart. To `UpdateLocker`, this is one more installer. Its installation restarts
+ * the agent with the new settings, and its transaction is their trial (see `LiveSettings`), which `verifyTrial` decides.
  */
-export class Restarts implements TurnInstaller {
+export class Restarts implements UpdateInstaller {
   readonly #options: RestartsOptions;
 
   constructor(options: RestartsOptions) {
     this.#options = options;
   }
 
-  async transaction(): Promise<TurnTransaction | null> {
+  async transaction(): Promise<InstallerTransaction | null> {
     const { trial, isOnTrial } = this.#options.live;
     if (trial === null) return null;
     const reason = trial.outcome?.failure ?? null;
@@ -46,7 +46,7 @@ export class Restarts implements TurnInstaller {
       id: trial.id,
       manifest: { name: "a setting" },
       installed: {},
-      // After a failure, the box keeps its turn until it runs with the previous settings again.
+      // After a failure, the box keeps the lock until it runs with the previous settings again.
       step: trial.outcome === null || isOnTrial ? "verify" : "end",
       failure: reason === null ? null : { result: "rolled back", step: "verify", reason },
     };
@@ -57,7 +57,7 @@ export class Restarts implements TurnInstaller {
     const { live, restart } = this.#options;
     const address = live.pending?.settings.siteAddress?.address;
     if (address !== undefined) await this.#assertFree(address);
-    // The documents may have changed since the turn began.
+    // The documents may have changed since this box took the lock.
     if (live.pending?.sha256 !== sha256)
       throw new TrivetError("failed", "the fleet's settings have changed again");
     await live.beginTrial({

@@ -20,22 +20,22 @@ const RELEASE = object({
 });
 export type Release = Parsed<typeof RELEASE>;
 
-/** The name of the release in a turn that restarts the agent for new settings. No software can have this name. */
+/** The lock's release has this name while a box restarts for new settings. No software can have this name. */
 export const SETTINGS_RELEASE = "(settings)";
 
-const TURN = object({
-  /** Identifies the turn. The installer's transaction gets the same id. */
+const UPDATE_LOCK = object({
+  /** Identifies one acquisition of the lock. The installer's transaction gets the same id. */
   id: v.string(),
   nodeId: v.string(),
-  /** The name of the box that has the turn. */
+  /** The name of the box that holds the lock. */
   node: v.string(),
   release: RELEASE,
-  /** True if the box's Kubernetes node must be drained. The node then stays cordoned until the turn ends. */
+  /** True if the box's Kubernetes node must be drained. The node then stays cordoned until the lock is released. */
   drain: v.boolean(),
   /** A newer build may know other steps. */
   step: v.custom<"preparing" | "installing">((found) => typeof found === "string"),
 });
-export type Turn = Parsed<typeof TURN>;
+export type UpdateLock = Parsed<typeof UPDATE_LOCK>;
 
 const FAILURE = object({
   release: RELEASE,
@@ -47,8 +47,8 @@ export type Failure = Parsed<typeof FAILURE>;
 
 /** The site-wide state of updates. It is one object in the store, which boxes change by compare-and-swap. */
 const SITE_STATE = object({
-  /** Null while no box has the turn. */
-  turn: v.nullable(TURN),
+  /** The update lock, or null while no box holds it. */
+  turn: v.nullable(UPDATE_LOCK),
   /** Oldest first. */
   failures: v.array(FAILURE),
   /** The newest signed file of the site's channel, and the URL that it came from. */

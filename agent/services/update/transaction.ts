@@ -138,7 +138,7 @@ export function begin(transaction: Transaction): Transaction {
 /** Returns the state after a step's outcome: the next step, or the same step again. */
 export function advance(transaction: Transaction, outcome: Outcome): Transaction {
   const { step, attempt, isUnattended } = transaction;
-  // Postpone an unattended installation rather than retry the step, because the agent must not hold the site's turn while it waits. Also
+  // Postpone an unattended installation rather than retry the step, because the agent must not hold the site's lock while it waits. Also
   // postpone it if the download fails: the agent has already verified the artifact, so the artifact is not at fault.
   const mayWait = outcome.kind === "later" || (outcome.kind === "failed" && step === "download");
   if (isUnattended && mayWait && STEPS[step].onFailure === "abort")

@@ -31,11 +31,11 @@ export class UpdateService implements Service {
   }
 
   /** Null until the site's state is known. */
-  get hasTurn(): boolean | null {
-    return this.#records.all?.size === 0 ? false : (this.#updater?.hasTurn ?? null);
+  get holdsLock(): boolean | null {
+    return this.#records.all?.size === 0 ? false : (this.#updater?.holdsLock ?? null);
   }
 
-  /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
+  /** True while this box holds a lock that requires its Kubernetes node to be cordoned. Null until that is known. */
   get isCordoned(): boolean | null {
     return this.#records.all?.size === 0 ? false : (this.#updater?.isCordoned ?? null);
   }

@@ -33,9 +33,9 @@ import {
   type UpdateReport,
 } from "./report.ts";
 import { Restarts, type RestartsOptions } from "./restarts.ts";
-import { parseState, SETTINGS_RELEASE, type Turn } from "./site-state.ts";
+import { parseState, SETTINGS_RELEASE, type UpdateLock } from "./site-state.ts";
 import { Staging } from "./staging.ts";
-import { Turns } from "./turn.ts";
+import { UpdateLocker } from "./update-locker.ts";
 
 export interface UpdaterOptions extends RestartsOptions {
   readonly settings: Settings;
@@ -53,7 +53,7 @@ export interface UpdaterOptions extends RestartsOptions {
 
 const TICK_MS = 2_000;
 const DAY_MS = 86_400_000;
-/** A box takes the turn only after it has had no obstacle for this long, so that the cluster can settle after the previous update. */
+/** A box takes the lock only after it has had no obstacle for this long, so that the cluster can settle after the previous update. */
 const CALM_MS = 10_000;
 /** How long to wait for the vote to move to a standby. The placement planner needs a minute, or longer if the standby just restarted. */
 const VOTE_MS = 300_000;
@@ -69,8 +69,8 @@ const BACKUP_FILE = "before-kubernetes-upgrade.db";
 
 /**
  * Updates this box to the software that the site's documents and channel specify. `planUpdates` makes a new plan on each status update.
- * `Staging` fetches and verifies each artifact. Then `Turns` passes it to the installer. Settings
- * that need a restart take the same turn as software, with `Restarts` as their installer.
+ * `Staging` fetches and verifies each artifact. Then `UpdateLocker` passes it to the installer. Settings
+ * that need a restart take the same lock as software, with `Restarts` as their installer.
  */
 export class Updater {
   presence = NO_UPDATES;
@@ -80,8 +80,8 @@ export class Updater {
   readonly #options: UpdaterOptions;
   readonly #cache: ArtifactCache;
   readonly #staging: Staging;
-  readonly #turns: Turns;
-  readonly #restartTurns: Turns;
+  readonly #locker: UpdateLocker;
+  readonly #restartLocker: UpdateLocker;
   readonly #channelPolls: Task;
   readonly #installerPolls: Task;
   #fleet: SiteFleet | null = null;
@@ -92,8 +92,8 @@ export class Updater {
   #channelUrl: string | null = null;
   /** The error of the last poll of the installer and of the channel. Null after a success, and undefined until the first poll has ended. */
   readonly #faults: Partial<Record<"installer" | "channel", unknown>> = {};
-  /** The time since which this box has been able to take the turn without interruption. Infinity while it cannot. */
-  #calmSinceMs = Number.POSITIVE_INFINITY;
+  /** The time since which this box has been able to take the lock without interruption. Infinity while it cannot. */
+  #readySinceMs = Number.POSITIVE_INFINITY;
   /** The modification time of `DPKG_STATUS` that the installer's last response reflects. Null if an installation was in progress. */
   #packagesMs: number | null = null;
 
@@ -110,7 +110,7 @@ export class Updater {
       peers: () => this.#peers,
     });
     this.#staging = new Staging({ ...context, cache: this.#cache, successions });
-    const turnOptions = {
+    const lockerOptions = {
       ...options,
       nodeName: settings.name,
       isNext: () => this.#isNext(),
@@ -118,8 +118,8 @@ export class Updater {
         status().members.some(({ nodeId }) => nodeId === id) ||
         (await new ClusterNodes(objects).get(id)) !== null,
     };
-    this.#turns = new Turns({
-      ...turnOptions,
+    this.#locker = new UpdateLocker({
+      ...lockerOptions,
       installer: installerAt(settings.installerSocket, {
         wanted: () => this.#goal?.wanted.map(({ name }) => name),
         successions,
@@ -127,10 +127,10 @@ export class Updater {
       isOwn: ({ name }) => name !== SETTINGS_RELEASE,
       candidates: () => this.#plan?.candidates ?? [],
       obstacle: () => this.#obstacle(status()),
-      prepare: (turn) => this.#prepare(turn),
+      prepare: (lock) => this.#prepare(lock),
     });
-    this.#restartTurns = new Turns({
-      ...turnOptions,
+    this.#restartLocker = new UpdateLocker({
+      ...lockerOptions,
       installer: new Restarts(options),
       isOwn: ({ name }) => name === SETTINGS_RELEASE,
       candidates: () => this.#restartPlan?.candidates ?? [],
@@ -145,19 +145,19 @@ export class Updater {
       if (this.#faults.installer === null && this.#packagesMs !== (await packagesChangedMs()))
         this.#installerPolls.wake();
     });
-    scope.every(TICK_MS, () => this.#tendTurn());
+    scope.every(TICK_MS, () => this.#reconcileLock());
   }
 
   /** Null until the site's state is known. */
-  get hasTurn(): boolean | null {
-    const turn = this.#goal?.state.turn;
-    return turn === undefined ? null : turn?.nodeId === this.#options.nodeId;
+  get holdsLock(): boolean | null {
+    const lock = this.#goal?.state.turn;
+    return lock === undefined ? null : lock?.nodeId === this.#options.nodeId;
   }
 
-  /** True while this box has a turn that requires its Kubernetes node to be cordoned. Null until that is known. */
+  /** True while this box holds a lock that requires its Kubernetes node to be cordoned. Null until that is known. */
   get isCordoned(): boolean | null {
-    const turn = this.#goal?.state.turn;
-    return turn === undefined ? null : turn?.nodeId === this.#options.nodeId && turn.drain;
+    const lock = this.#goal?.state.turn;
+    return lock === undefined ? null : lock?.nodeId === this.#options.nodeId && lock.drain;
   }
 
   /** Call this whenever the fleet's documents or the stored `SiteState` change. */
@@ -196,32 +196,32 @@ export class Updater {
 
   #replan(goal: Goal, status: AgentStatus): void {
     const { nodeId, settings, live, manager, kubernetes, scoreCard, bus, clock } = this.#options;
-    const { turn } = goal.state;
+    const lock = goal.state.turn;
     const { installer } = this.#faults;
     const plan = planUpdates({
       ...goal,
       node: status.node,
-      packages: this.#turns.installed,
+      packages: this.#locker.installed,
       jobOf: (wanted) => this.#staging.jobOf(wanted),
       files: this.#cache.files,
       boxes: kubernetes()?.status().boxes ?? [],
-      obstacle: installer ? messageOf(installer) : (this.#turns.postponement ?? this.#obstacle(status)),
+      obstacle: installer ? messageOf(installer) : (this.#locker.postponement ?? this.#obstacle(status)),
     });
     const restart = planRestart({
       state: goal.state,
       node: status.node,
       pending: manager && live.pending,
       attempt: settings.restartAttempt,
-      obstacle: this.#restartTurns.postponement ?? this.#restartObstacle(status),
+      obstacle: this.#restartLocker.postponement ?? this.#restartObstacle(status),
     });
     [this.#plan, this.#restartPlan] = [plan, restart];
     // Stage nothing until the first poll of the installer has ended, because until then it is unknown what is already installed.
     if (installer !== undefined) this.#staging.want(plan.needed, plan.kept);
-    // `isUpdating` keeps the vote off the box that has the turn. This applies to a sole voter, and also to the standby in a two-box site.
+    // `isUpdating` keeps the vote off the box that holds the lock. This applies to a sole voter, and also to the standby in a two-box site.
     scoreCard.isUpdating =
-      turn?.nodeId === nodeId && (status.members.length === 2 || mustMoveVote(status, bus.peers()));
-    const isCalm = turn === null && [plan, restart].some(isReady);
-    this.#calmSinceMs = isCalm ? Math.min(this.#calmSinceMs, clock.nowMs()) : Number.POSITIVE_INFINITY;
+      lock?.nodeId === nodeId && (status.members.length === 2 || mustMoveVote(status, bus.peers()));
+    const canLock = lock === null && [plan, restart].some(isReady);
+    this.#readySinceMs = canLock ? Math.min(this.#readySinceMs, clock.nowMs()) : Number.POSITIVE_INFINITY;
     const problems = worstFirst([...plan.problems, ...restart.problems, ...this.#otherProblems(goal)]);
     const digest = this.#fleet && { digest: this.#fleet.etag };
     this.presence = {
@@ -281,10 +281,10 @@ export class Updater {
     return live.isSetUp ? this.#obstacle(status) : whyNeeded(status, bus.peers());
   }
 
-  /** True if this box may take the turn now. The leader goes last, so that leadership has to move only once. */
+  /** True if this box may take the lock now. The leader goes last, so that leadership has to move only once. */
   #isNext(): boolean {
     const { clock, status } = this.#options;
-    if (clock.nowMs() < this.#calmSinceMs + CALM_MS) return false;
+    if (clock.nowMs() < this.#readySinceMs + CALM_MS) return false;
     return status().raft.role !== "leader" || ![...this.#peers.values()].some(({ isQueued }) => isQueued);
   }
 
@@ -304,18 +304,18 @@ export class Updater {
 
   async #pollInstaller(): Promise<void> {
     const changedMs = await packagesChangedMs();
-    const transaction = await this.#turns.askInstaller();
+    const transaction = await this.#locker.askInstaller();
     this.#packagesMs = transaction === null || transaction.step === "end" ? changedMs : null;
   }
 
-  /** Advances the turn if this box holds it, may take it, or cannot reach its holder. An idle box queries neither store nor installer. */
-  async #tendTurn(): Promise<void> {
+  /** Advances the lock protocol if this box holds it, may take it, or cannot reach its holder. An idle box queries neither store nor installer. */
+  async #reconcileLock(): Promise<void> {
     const { nodeId, bus, logger } = this.#options;
-    const turn = this.#goal?.state.turn;
-    if (!(turn ? turn.nodeId === nodeId || !bus.peers().get(turn.nodeId)?.up : this.#isNext())) return;
+    const lock = this.#goal?.state.turn;
+    if (!(lock ? lock.nodeId === nodeId || !bus.peers().get(lock.nodeId)?.up : this.#isNext())) return;
     // Settings go first, because they take less time.
-    const isRestart = turn ? turn.release.name === SETTINGS_RELEASE : isReady(this.#restartPlan);
-    await (isRestart ? this.#restartTurns : this.#turns).advance().catch((reason: unknown) => {
+    const isRestart = lock ? lock.release.name === SETTINGS_RELEASE : isReady(this.#restartPlan);
+    await (isRestart ? this.#restartLocker : this.#locker).advance().catch((reason: unknown) => {
       if (isTrivetError(reason, "installer-unreachable")) this.#installerPolls.wake();
       logger.log("debug", "Cannot continue with the update turn yet.", { reason });
     });
@@ -334,16 +334,16 @@ export class Updater {
     });
   }
 
-  /** See `TurnOptions`. The installer would take a restart of the agent for a fault of what root is installing. */
+  /** See `UpdateLockerOptions`. The installer would take a restart of the agent for a fault of what root is installing. */
   async #prepareRestart(): Promise<void> {
     await this.#untilSpare();
-    const transaction = await this.#turns.askInstaller().catch(() => null);
+    const transaction = await this.#locker.askInstaller().catch(() => null);
     if (transaction && transaction.step !== "end")
       throw new Error(`${transaction.manifest.name} is being installed by hand`);
   }
 
-  /** See `TurnOptions`. Also makes the backup before a new minor version of Kubernetes. */
-  async #prepare({ release, drain }: Turn): Promise<void> {
+  /** See `UpdateLockerOptions`. Also makes the backup before a new minor version of Kubernetes. */
+  async #prepare({ release, drain }: UpdateLock): Promise<void> {
     const { nodeId, kubernetes, database, dataPath } = this.#options;
     const staged = (await this.#staging.isIntact(release)) && this.#staging.jobOf(release)?.staged;
     if (!staged) throw new Error("the file was damaged or deleted");
@@ -362,7 +362,7 @@ export class Updater {
   }
 }
 
-/** True if only the turn is missing. */
+/** True if only the lock is missing. */
 function isReady(plan: RestartPlan | null): boolean {
   return plan?.isQueued === true && plan.candidates.length > 0;
 }

@@ -6,7 +6,7 @@ import type { Mutation } from "./mutation.ts";
 import { RAFT_MUTATIONS } from "./raft-mutations.ts";
 import { REPLICA_MUTATIONS } from "./replica-mutations.ts";
 import { TRANSACTION_MUTATIONS } from "./transaction-mutations.ts";
-import { TURN_MUTATIONS } from "./turn-mutations.ts";
+import { UPDATE_LOCK_MUTATIONS } from "./update-lock-mutations.ts";
 
 /** Bugs that are plausible in a home-grown replicated log. The simulator must find each of them. */
 export const MUTATIONS: readonly Mutation[] = [
@@ -17,7 +17,7 @@ export const MUTATIONS: readonly Mutation[] = [
   ...KV_MUTATIONS,
   ...TRANSACTION_MUTATIONS,
   ...FENCE_MUTATIONS,
-  ...TURN_MUTATIONS,
+  ...UPDATE_LOCK_MUTATIONS,
 ];
 
 export function findMutation(name: string): Mutation {

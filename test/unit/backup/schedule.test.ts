@@ -7,9 +7,9 @@ import type { StoredObject } from "../../../agent/core/store/data/objects.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import type { BackupSource } from "../../../agent/protocol/backups/backup.ts";
+import { BackupLock } from "../../../agent/services/backup/site/backup-lock.ts";
 import { Ledger } from "../../../agent/services/backup/site/ledger.ts";
 import { Schedule } from "../../../agent/services/backup/site/schedule.ts";
-import { Turn } from "../../../agent/services/backup/site/turn.ts";
 import { noObjects } from "../../harness/api/no-objects.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
@@ -72,19 +72,19 @@ async function openSite(t: Test) {
       epoch: () => 1,
       bus: { peers: () => site.peers },
     };
-    const ledger = new Ledger(options, () => turn.onChanged());
-    const turn: Turn = new Turn(options, ledger);
+    const ledger = new Ledger(options, () => lock.onChanged());
+    const lock: BackupLock = new BackupLock(options, ledger);
     await until("the ledger", DEADLINE_MS, async () => ledger.isLoaded || null);
     const schedule = new Schedule({
       ...options,
       ledger,
-      turn,
+      lock,
       settings: { backupIntervalS: 86_400 },
       resticPath: "",
       repository: () => ({ id: "1", access: ACCESS, create: async () => ({ unprunedMs: site.skippedMs }) }),
       sources: () => site.sources,
     });
-    return { turn, schedule };
+    return { lock, schedule };
   };
   const add = (label: string, nodeId: string, work: (signal: AbortSignal) => Promise<unknown>): void => {
     const backUp: BackupSource["backUp"] = ({ signal }) =>
@@ -149,23 +149,23 @@ t.test("a restore stops a stalled backup, and refuses a second restore", async (
   const { add, a, b } = await openSite(t);
   add("stalled", "a", (signal) => once(signal, "abort").then(() => signal.throwIfAborted()));
   const stopped = t.rejects(a.schedule.backUpDue(), /has taken over/);
-  await until("a has the turn", DEADLINE_MS, async () => b.turn.purpose);
-  await b.turn.run("restore", async () => {
+  await until("a holds the lock", DEADLINE_MS, async () => b.lock.purpose);
+  await b.lock.run("restore", async () => {
     await stopped;
-    t.equal(a.turn.purpose, "restore");
+    t.equal(a.lock.purpose, "restore");
     await t.rejects(
-      a.turn.run("restore", async () => null),
+      a.lock.run("restore", async () => null),
       /Another restore/,
     );
   });
   t.strictSame(a.schedule.recordsOf({ parts: ["stalled"] }), [null], "giving way is no failure");
 });
 
-t.test("the turn is free once its holder has restarted", async (t) => {
+t.test("the lock is free once its holder has restarted", async (t) => {
   const { site, a, b } = await openSite(t);
-  const held = a.turn.run("backup", (signal) => once(signal, "abort"));
-  await until("a has the turn", DEADLINE_MS, async () => b.turn.purpose);
+  const held = a.lock.run("backup", (signal) => once(signal, "abort"));
+  await until("a holds the lock", DEADLINE_MS, async () => b.lock.purpose);
   site.peers.set("a", { nodeId: "a", epoch: 2, up: true, suspect: false, presence: null });
-  t.equal(b.turn.purpose, null);
-  await b.turn.run("backup", () => held);
+  t.equal(b.lock.purpose, null);
+  await b.lock.run("backup", () => held);
 });

@@ -8,7 +8,7 @@ import { planUpdates } from "../../../agent/services/update/plan.ts";
 import { buildUpdateReport, NO_UPDATES } from "../../../agent/services/update/report.ts";
 import { parseState, type Release } from "../../../agent/services/update/site-state.ts";
 import { advance, newTransaction } from "../../../agent/services/update/transaction.ts";
-import { type Candidate, Turns } from "../../../agent/services/update/turn.ts";
+import { type Candidate, UpdateLocker } from "../../../agent/services/update/update-locker.ts";
 import { BY_ROOT, MANIFEST } from "../../harness/fleet/sample-release.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { SimRandom } from "../../sim/model/sim-random.ts";
@@ -91,7 +91,7 @@ t.test("patches that wait for a mirror are tried rarely, and hold back no other 
   };
   const candidates: Candidate[] = [{ release: OLDER, drain: true, path: "" }];
   const tried: string[] = [];
-  const turns = new Turns({
+  const locker = new UpdateLocker({
     clock,
     random: new SimRandom(1),
     logger: { log: () => undefined },
@@ -109,7 +109,7 @@ t.test("patches that wait for a mirror are tried rarely, and hold back no other 
     },
     isMember: async () => true,
   });
-  const takeAndHold = () => turns.advance().then(() => turns.advance());
+  const takeAndHold = () => locker.advance().then(() => locker.advance());
   for (let hour = 0; hour < 7 * 24; hour++) {
     clock.advance(HOUR_MS);
     await takeAndHold();
@@ -118,10 +118,10 @@ t.test("patches that wait for a mirror are tried rarely, and hold back no other 
 
   clock.advance(24 * HOUR_MS);
   await takeAndHold();
-  t.equal(turns.postponement, "later");
+  t.equal(locker.postponement, "later");
   candidates.unshift({ release: TILL, drain: false, path: "" });
   await takeAndHold();
   t.equal(tried.at(-1), "till");
   clock.advance(HOUR_MS / 2);
-  t.equal(turns.postponement, null, "a package waits for half an hour at most");
+  t.equal(locker.postponement, null, "a package waits for half an hour at most");
 });

@@ -9,9 +9,9 @@ import type { BackedUpVolumes, Backup, BackupStore } from "../../../protocol/bac
 import { bytesMaxOf, dumpArguments, FILES, parseManifest } from "../../../protocol/backups/database-files.ts";
 import { runRestic } from "../../../protocol/backups/restic.ts";
 import { backupsUntil, databaseBackupIn, type Restored, type RestoreRequest } from "../restore-request.ts";
+import type { BackupLock } from "./backup-lock.ts";
 import { type DatabaseBackupOptions, writeScratch } from "./database-backup.ts";
 import { findTokenSource } from "./token-source.ts";
-import type { Turn } from "./turn.ts";
 
 const POLL_MS = 1_000;
 /** The time that Kubernetes gets to serve the restored objects. Its API servers restart if the backup has brought new keys. */
@@ -25,12 +25,12 @@ export interface RestoreOptions
     Pick<LoadRequest, "keptKeys"> {
   readonly database: Pick<DatabaseService, "load" | "restoreObjects" | "replaced">;
   readonly store: Pick<BackupStore, "list" | "accessTo">;
-  readonly turn: Turn;
+  readonly lock: BackupLock;
   /** Returns null until Kubernetes runs on this box. */
   readonly volumes: () => BackedUpVolumes | null;
-  /** Backs up the present database. The turn is held meanwhile. */
+  /** Backs up the present database. The lock is held meanwhile. */
   readonly backUpDatabase: (signal: AbortSignal) => Promise<void>;
-  /** Backs up the data that a restore has replaced. Resolves with false if this box has none. The turn is held meanwhile. */
+  /** Backs up the data that a restore has replaced. Resolves with false if this box has none. The lock is held meanwhile. */
   readonly saveReplaced: (signal: AbortSignal) => Promise<boolean>;
   /** Tells the person what the restore is doing. */
   readonly report: (step: string) => void;
@@ -55,14 +55,14 @@ export class Restore {
 
   /** Resolves once the database is replaced, and the boxes have been asked to replace the volumes. */
   async run(): Promise<Restored> {
-    const { store, turn, report } = this.#options;
+    const { store, lock, report } = this.#options;
     const { parts, untilMs } = this.#request;
     report("listing the backups");
     const all = await store.list();
     const backups = backupsUntil(all, untilMs);
     const backup =
       parts.includes("sql") || parts.includes("etcd") ? databaseBackupIn(backups, untilMs) : null;
-    return turn.run("restore", async (signal) => {
+    return lock.run("restore", async (signal) => {
       const loaded = backup ? await this.#restoreDatabase(backup, all, signal) : { rows: null, keys: null };
       const volumes = parts.includes("volumes") ? await this.#restoreVolumes(backups, signal) : [];
       // This failure must not keep the rest of the restore from being done.
@@ -125,7 +125,7 @@ export class Restore {
       if (keys !== null && box !== null) await this.#whenKubernetesWorks(() => box.settle(), signal);
       return { rows, keys, ...(rest && { rest }) };
     } catch (error) {
-      // If nothing was replaced, nothing is to be kept. Otherwise a box uploads it once the turn is free.
+      // If nothing was replaced, nothing is to be kept. Otherwise a box uploads it once the lock is free.
       const isRefused = isTrivetError(error) && errorTraits(error.code).outcome !== "unknown";
       if (this.#kept !== null && isRefused && (await database.replaced.find()) === null)
         await database.replaced.release(this.#kept);
@@ -166,7 +166,7 @@ export class Restore {
     return kept;
   }
 
-  /** Resolves with the backup that undoes the restore. Call this while holding the turn, so that no other can follow it. */
+  /** Resolves with the backup that undoes the restore. Call this while holding the lock, so that no other can follow it. */
   async #savePrevious(signal: AbortSignal): Promise<Backup> {
     const { saveReplaced, store, report } = this.#options;
     const failed = (what: string, cause?: unknown) =>

@@ -6,8 +6,8 @@ import { AGAIN, Backoff, retry } from "../../../platform/async/retry.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { type BackupSource, formatBackupTime } from "../../../protocol/backups/backup.ts";
 import type { Repository } from "../../../protocol/backups/repository.ts";
+import type { BackupLock } from "./backup-lock.ts";
 import type { Ledger, PartRecord } from "./ledger.ts";
-import type { Turn } from "./turn.ts";
 
 const HOUR_MS = 3_600_000;
 /** The wait after a failure doubles within these bounds. An attempt may send a lot over a metered link. */
@@ -30,8 +30,8 @@ export interface ScheduleOptions extends Context {
   /** These settings are read on each use, because they may change. */
   readonly settings: Pick<Settings, "backupIntervalS">;
   readonly ledger: Ledger;
-  readonly turn: Turn;
-  /** restic's directory, for the holder of the turn. */
+  readonly lock: BackupLock;
+  /** restic's directory, for the holder of the lock. */
   readonly resticPath: string;
   /** Returns the open repository, or null if the site has none. */
   readonly repository: () => OpenRepository | null;
@@ -88,7 +88,7 @@ export class Schedule {
 
   /** Backs up each source of this box that is due, the most overdue first. Rejects as `ObjectsService` does. */
   async backUpDue(): Promise<void> {
-    const { nodeId, repository, ledger, turn, sources, clock } = this.#options;
+    const { nodeId, repository, ledger, lock, sources, clock } = this.#options;
     const all = repository() === null || !ledger.isLoaded ? [] : sources();
     const unrecorded = all.filter((source) => this.recordsOf(source).includes(null));
     this.#unrecorded = new Map(
@@ -99,8 +99,8 @@ export class Schedule {
     const own = all.filter((source) => this.#isDue(source) && source.nodeId === nodeId);
     if (own.length === 0) return;
     for (const { label } of own.sort((a, b) => (this.takenMsOf(a) ?? 0) - (this.takenMsOf(b) ?? 0)))
-      await turn.run("backup", async (signal) => {
-        // The source may have changed during the wait for the turn.
+      await lock.run("backup", async (signal) => {
+        // The source may have changed during the wait for the lock.
         const source = sources().find((each) => each.label === label && each.nodeId === nodeId);
         if (source !== undefined && this.#isDue(source)) await this.#attempt(source, signal);
       });
@@ -111,7 +111,7 @@ export class Schedule {
     );
   }
 
-  /** Backs up a source of this box. The caller must hold the turn. Rejects with `backup-failed`, or as `ObjectsService` does. */
+  /** Backs up a source of this box. The caller must hold the lock. Rejects with `backup-failed`, or as `ObjectsService` does. */
   async backUp(source: BackupSource, signal: AbortSignal): Promise<void> {
     const failure = await this.#attempt(source, signal);
     if (failure !== null)
@@ -141,7 +141,7 @@ export class Schedule {
       this.#retries.delete(of);
       logger.log("info", "Backup completed.", { of, tookMs: Math.round(clock.nowMs() - startMs) });
     } catch (error) {
-      // An attempt that has had to give way is no failure, and is repeated at the next turn.
+      // An attempt that has had to give way is no failure, and is repeated once the lock is free.
       if (scope.isClosed || isTrivetError(signal.reason, "busy")) throw error;
       outcome = { failure: messageOf(error) };
       this.#postpone(source, open);

@@ -28,12 +28,12 @@ import {
 import type { RepositoryAccess } from "../../../protocol/backups/restic.ts";
 import type { Restored, RestoreRequest } from "../restore-request.ts";
 import { TokenWatch } from "../token-watch.ts";
+import { BackupLock, type BackupLockOptions } from "./backup-lock.ts";
 import { backUpDatabase, type DatabaseBackupOptions } from "./database-backup.ts";
 import { Ledger, type LedgerOptions } from "./ledger.ts";
 import { Restore } from "./restore.ts";
 import { type Job, jobRoute, parseRestoreRequest } from "./routes.ts";
 import { Schedule } from "./schedule.ts";
-import { Turn, type TurnOptions } from "./turn.ts";
 
 const TICK_MS = 5_000;
 const POLL_MS = 250;
@@ -48,7 +48,10 @@ const DATABASE_PARTS = { parts: [DATABASE] };
 
 type Report = Parameters<Job>[1];
 
-interface SiteBackupsOptions extends LedgerOptions, TurnOptions, Omit<DatabaseBackupOptions, "resticPath"> {
+interface SiteBackupsOptions
+  extends LedgerOptions,
+    BackupLockOptions,
+    Omit<DatabaseBackupOptions, "resticPath"> {
   /** These settings are read on each use, because they may change. */
   readonly settings: Pick<
     Settings,
@@ -68,13 +71,13 @@ interface SiteBackupsOptions extends LedgerOptions, TurnOptions, Omit<DatabaseBa
 
 /**
  * A site's backups to its restic repository. Every box runs this service, and backs up its own sources when the `Schedule` says so, while it
- * holds the site's `Turn`. The boxes share nothing but the `Ledger`.
+ * holds the site's `BackupLock`. The boxes share nothing but the `Ledger`.
  */
 export class SiteBackups implements Service, BackupStore {
   readonly routes: readonly ServiceRoute[];
   readonly #options: SiteBackupsOptions & DatabaseBackupOptions;
   readonly #ledger: Ledger;
-  readonly #turn: Turn;
+  readonly #lock: BackupLock;
   readonly #schedule: Schedule;
   readonly #rounds: Task;
   readonly #tokens: TokenWatch;
@@ -82,7 +85,7 @@ export class SiteBackups implements Service, BackupStore {
   #unsaved: string | null = null;
   /** When this box next looks for such data. */
   #leftoverDueMs = 0;
-  /** Lists need no turn, so they have a directory of their own, which only one restic may use at a time. */
+  /** Lists need no lock, so they have a directory of their own, which only one restic may use at a time. */
   readonly #listing = new Semaphore(1);
 
   constructor(given: SiteBackupsOptions) {
@@ -91,16 +94,16 @@ export class SiteBackups implements Service, BackupStore {
     this.#options = options;
     this.#rounds = scope.every(TICK_MS, () => this.#round());
     const ledger = new Ledger(options, () => {
-      this.#turn.onChanged();
+      this.#lock.onChanged();
       this.#rounds.wake();
     });
     this.#ledger = ledger;
     this.#tokens = new TokenWatch(options, () => this.#rounds.wake());
-    this.#turn = new Turn(options, ledger);
+    this.#lock = new BackupLock(options, ledger);
     this.#schedule = new Schedule({
       ...options,
       ledger,
-      turn: this.#turn,
+      lock: this.#lock,
       repository: () => this.#repositories[0] ?? null,
       sources: () => this.#sources,
     });
@@ -131,7 +134,7 @@ export class SiteBackups implements Service, BackupStore {
   }
 
   get isRestoring(): boolean {
-    return this.#turn.purpose === "restore";
+    return this.#lock.purpose === "restore";
   }
 
   problems(): readonly Problem[] {
@@ -183,7 +186,7 @@ export class SiteBackups implements Service, BackupStore {
   async backUpNow(sources: readonly BackupSource[]): Promise<void> {
     const own = this.hasRepository ? sources.filter(({ nodeId }) => nodeId === this.#options.nodeId) : [];
     for (const source of own)
-      await this.#turn.run("backup", (signal) => this.#schedule.backUp(source, signal));
+      await this.#lock.run("backup", (signal) => this.#schedule.backUp(source, signal));
   }
 
   get #repositories(): readonly Repository[] {
@@ -230,7 +233,7 @@ export class SiteBackups implements Service, BackupStore {
 
   async #round(): Promise<void> {
     try {
-      await this.#turn.releaseUnused();
+      await this.#lock.releaseUnused();
       await this.#maybeSaveLeftover();
       await this.#schedule.backUpDue();
     } catch (reason) {
@@ -251,7 +254,7 @@ export class SiteBackups implements Service, BackupStore {
     const found = await database.replaced.find();
     this.#leftoverDueMs = clock.nowMs() + LEFTOVER_MS;
     if (found === null) return;
-    await this.#turn
+    await this.#lock
       .run("backup", (signal) => this.#saveReplaced(signal))
       .catch((error: unknown) => {
         this.#unsaved = messageOf(error);
@@ -259,7 +262,7 @@ export class SiteBackups implements Service, BackupStore {
       });
   }
 
-  /** Uploads the data that a restore has replaced. The caller must hold the turn. Resolves with false if this box has no such data. */
+  /** Uploads the data that a restore has replaced. The caller must hold the lock. Resolves with false if this box has no such data. */
   async #saveReplaced(signal: AbortSignal): Promise<boolean> {
     const { database, clock } = this.#options;
     const found = await database.replaced.find();
@@ -307,7 +310,7 @@ export class SiteBackups implements Service, BackupStore {
       );
     const backUpDatabase = (signal: AbortSignal) => this.#schedule.backUp(this.#database(), signal);
     const saveReplaced = (signal: AbortSignal) => this.#saveReplaced(signal);
-    const options = { ...this.#options, store: this, turn: this.#turn, backUpDatabase, saveReplaced, report };
+    const options = { ...this.#options, store: this, lock: this.#lock, backUpDatabase, saveReplaced, report };
     const restore = new Restore(options, request);
     const restored = await restore.run();
     logger.log("info", "Restored from a backup.", { parts: request.parts.join(), id: restored.backup?.id });

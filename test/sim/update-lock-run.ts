@@ -16,7 +16,7 @@ import {
   resume,
   type Transaction,
 } from "../../agent/services/update/transaction.ts";
-import { Turns } from "../../agent/services/update/turn.ts";
+import { UpdateLocker } from "../../agent/services/update/update-locker.ts";
 import { MANIFEST } from "../harness/fleet/sample-release.ts";
 import { check, Stuck } from "./checks/violation.ts";
 import { SimClock } from "./model/sim-clock.ts";
@@ -24,8 +24,8 @@ import { SimRandom } from "./model/sim-random.ts";
 import { NOBODY, World } from "./model/world.ts";
 
 /**
- * Simulates updates on three boxes. `Turns` and the installer's state machine are the agent's real code. The store is a model, in which a
- * leader change delays a write or loses its response. No box waits for the others to be healthy, so the turn alone must keep them apart.
+ * Simulates updates on three boxes. `UpdateLocker` and the installer's state machine are the agent's real code. The store is a model, in which a
+ * leader change delays a write or loses its response. No box waits for the others to be healthy, so the lock alone must keep them apart.
  */
 
 const FAULT_PHASE_MS = 600_000;
@@ -34,13 +34,13 @@ const DONE: Outcome = { kind: "done", needsReboot: false };
 
 class Site {
   readonly world = new World();
-  readonly boxes: TurnBox[] = [];
+  readonly boxes: UpdatingBox[] = [];
   readonly random: SimRandom;
   readonly log: (text: string) => void;
   /** The hashes of the releases that fail their verification. */
   readonly broken = new Set<string>();
   /** The box that has tried each broken release. */
-  readonly tried = new Map<string, TurnBox>();
+  readonly tried = new Map<string, UpdatingBox>();
   /** Until then, the hooks exit with 21. */
   readonly busyUntilMs: number;
   wanted: Release = { name: "app", version: "0", number: 0, sha256: "", from: "", bytes: 1 };
@@ -50,7 +50,7 @@ class Site {
 
   constructor(seed: number, log: ((line: string) => void) | null) {
     this.random = SimRandom.forPurpose(seed, "turn");
-    this.log = (text) => log?.(`${this.world.nowMs.toFixed(0).padStart(8)} turn: ${text}`);
+    this.log = (text) => log?.(`${this.world.nowMs.toFixed(0).padStart(8)} update lock: ${text}`);
     this.busyUntilMs = this.random.isTrue(0.05) ? 3 * HOUR_MS : 0;
   }
 
@@ -76,7 +76,7 @@ class Site {
   }
 }
 
-class TurnBox {
+class UpdatingBox {
   readonly number: number;
   readonly #site: Site;
   readonly #clock: SimClock;
@@ -210,7 +210,7 @@ class TurnBox {
       transaction: () => askInstaller(() => this.transaction),
       install: (_path, request) => askInstaller(() => this.#install(request.id, request.sha256)),
     };
-    const turns = new Turns({
+    const locker = new UpdateLocker({
       clock,
       random,
       logger: { log: () => undefined },
@@ -226,7 +226,7 @@ class TurnBox {
       isMember: (nodeId) => askStore(() => site.boxes[Number(nodeId)]?.isRemoved === false),
     });
     const loop = async (): Promise<void> => {
-      await turns.advance().catch((error: unknown) => isTrivetError(error) || Promise.reject(error));
+      await locker.advance().catch((error: unknown) => isTrivetError(error) || Promise.reject(error));
       clock.setTimer(site.isFaultPhase ? 2_000 : 30_000, () => void loop());
     };
     void loop();
@@ -251,7 +251,7 @@ function storeOf(site: Site, ask: <T>(act: () => T) => Promise<T>): RecordStore 
     get: () => ask(() => ({ revision: site.revision, object: site.object })),
     write: ([write]) =>
       ask(() => {
-        if (write?.kind !== "put") throw new Error("the turn's record is never deleted");
+        if (write?.kind !== "put") throw new Error("the lock's record is never deleted");
         if (write.revision !== null && write.revision !== site.revision)
           throw new TrivetError("conflict", "It has changed.");
         site.object = {
@@ -271,11 +271,11 @@ function storeOf(site: Site, ask: <T>(act: () => T) => Promise<T>): RecordStore 
  * Good and broken releases are published while boxes are cut off, pause and die. No two boxes may install at once, and only one may try a
  * broken release. At the end, every box must get a good release. Resolves with the failure, or null.
  */
-export async function runTurns(seed: number, log: ((line: string) => void) | null): Promise<unknown> {
+export async function runUpdateLock(seed: number, log: ((line: string) => void) | null): Promise<unknown> {
   const site = new Site(seed, log);
   const { world, random, boxes } = site;
-  boxes.push(...[0, 1, 2].map((number) => new TurnBox(site, number)));
-  const holder = (): TurnBox => boxes[Number(site.record.turn?.nodeId)] ?? random.pick(boxes);
+  boxes.push(...[0, 1, 2].map((number) => new UpdatingBox(site, number)));
+  const holder = (): UpdatingBox => boxes[Number(site.record.turn?.nodeId)] ?? random.pick(boxes);
   const whileFaulty = (maxMs: number, act: () => void): void => {
     if (!site.isFaultPhase) return;
     act();

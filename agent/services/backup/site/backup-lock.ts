@@ -9,14 +9,14 @@ import { keyOf, type Ledger, TIMEOUT } from "./ledger.ts";
 
 const KEY = keyOf("turn");
 const POLL_MS = 1_000;
-/** No turn lasts longer. At the default rate limit, that is enough for 20 GB. */
-const TURN_HOURS = 6;
+/** No box holds the lock longer. At the default rate limit, that is enough for 20 GB. */
+const HOLD_HOURS_MAX = 6;
 
 const PURPOSES = ["backup", "restore"] as const;
 type Purpose = (typeof PURPOSES)[number];
 const HOLDER = json(object({ nodeId: text, epoch: uint, purpose: literal(PURPOSES) }));
 
-export interface TurnOptions extends Context {
+export interface BackupLockOptions extends Context {
   readonly nodeId: string;
   /** Changes whenever this agent starts. */
   readonly epoch: () => number;
@@ -25,23 +25,23 @@ export interface TurnOptions extends Context {
 }
 
 /**
- * Lets one backup or restore run in a site at a time, so that together they keep to the rate limit. A box takes the turn by compare-and-swap
- * on one object. The turn is free again once its holder is down or has restarted. A restore takes the turn away from a backup, which may be
- * waiting for a stalled server. A holder that finds its turn taken stops its work.
+ * Lets one backup or restore run in a site at a time, so that together they keep to the rate limit. A box takes the lock by compare-and-swap
+ * on one object. The lock is free again once its holder is down or has restarted. A restore takes the lock away from a backup, which may be
+ * waiting for a stalled server. A holder that finds its lock taken stops its work.
  */
-export class Turn {
-  readonly #options: TurnOptions;
+export class BackupLock {
+  readonly #options: BackupLockOptions;
   readonly #ledger: Ledger;
-  /** This agent's unfinished work, by the revision with which it took the turn. */
+  /** This agent's unfinished work, by the revision with which it took the lock. */
   readonly #held = new Map<number, AbortController>();
   #isTaking = false;
 
-  constructor(options: TurnOptions, ledger: Ledger) {
+  constructor(options: BackupLockOptions, ledger: Ledger) {
     this.#options = options;
     this.#ledger = ledger;
   }
 
-  /** What the turn is being used for, or null if it is free. */
+  /** What the lock is being used for, or null if it is free. */
   get purpose(): Purpose | null {
     return this.#purposeOf(this.#ledger.find(KEY.name) ?? null);
   }
@@ -55,7 +55,7 @@ export class Turn {
   }
 
   /**
-   * Waits for the turn, and runs `work`, which must end when its signal aborts. A restore does not wait: it rejects with `busy` while another
+   * Waits for the lock, and runs `work`, which must end when its signal aborts. A restore does not wait: it rejects with `busy` while another
    * one runs. Also rejects as `work` or `ObjectsService` does.
    */
   async run<T>(purpose: Purpose, work: (signal: AbortSignal) => Promise<T>): Promise<T> {
@@ -65,8 +65,8 @@ export class Turn {
     const stop = (): void => controller.abort(scope.signal.reason);
     const deadline = scope.timeout();
     scope.signal.addEventListener("abort", stop);
-    deadline.set(TURN_HOURS * 3_600_000, () =>
-      controller.abort(new TrivetError("backup-failed", `The ${purpose} took over ${TURN_HOURS} hours.`)),
+    deadline.set(HOLD_HOURS_MAX * 3_600_000, () =>
+      controller.abort(new TrivetError("backup-failed", `The ${purpose} took over ${HOLD_HOURS_MAX} hours.`)),
     );
     try {
       return await work(controller.signal);
@@ -76,11 +76,11 @@ export class Turn {
       this.#held.delete(revision);
       await objects
         .write([{ kind: "delete", key: KEY, revision }], TIMEOUT)
-        .catch((reason: unknown) => logger.log("debug", "Cannot release the turn yet.", { reason }));
+        .catch((reason: unknown) => logger.log("debug", "Cannot release the lock yet.", { reason }));
     }
   }
 
-  /** Releases a turn that this agent has failed to release earlier. The other boxes cannot tell that it is unused. */
+  /** Releases a lock that this agent has failed to release earlier. The other boxes cannot tell that it is unused. */
   async releaseUnused(): Promise<void> {
     const { nodeId, objects } = this.#options;
     const found = this.#ledger.find(KEY.name);

@@ -1,35 +1,35 @@
 import type { Mutation } from "./mutation.ts";
 
-const file = "services/update/turn.ts";
+const file = "services/update/update-locker.ts";
 
 /** Each mutation breaks one of the rules at the top of that file. */
-export const TURN_MUTATIONS: readonly Mutation[] = [
+export const UPDATE_LOCK_MUTATIONS: readonly Mutation[] = [
   {
-    name: "take the turn without compare-and-swap",
+    name: "take the lock without compare-and-swap",
     file,
     seeds: 50,
-    find: "await writeState(objects, { ...state, turn }, revision);",
-    replace: "await writeState(objects, { ...state, turn }, null);",
+    find: "await writeState(objects, { ...state, turn: lock }, revision);",
+    replace: "await writeState(objects, { ...state, turn: lock }, null);",
   },
   {
-    name: "install without confirming the turn",
+    name: "install without confirming the lock",
     file,
     seeds: 300,
     find: "const revision = await writeState(objects, state, stored.revision);",
     replace: "const revision = stored.revision;",
   },
   {
-    name: "give the turn back when the installer does not respond",
+    name: "release the lock when the installer does not respond",
     file,
     seeds: 50,
     find: "if (!isRefused) return this.#postpone(messageOf(error));",
-    replace: 'if (!isRefused) return this.#giveBack({ state, revision }, turn, { kind: "cancelled" });',
+    replace: 'if (!isRefused) return this.#unlock({ state, revision }, lock, { kind: "cancelled" });',
   },
   {
-    name: "free the turn of a box that is still a member",
+    name: "free the lock of a box that is still a member",
     file,
     seeds: 50,
-    find: "else if (!(await isMember(turn.nodeId)))",
+    find: "else if (!(await isMember(lock.nodeId)))",
     replace: "else",
   },
   {

@@ -11,46 +11,46 @@ import {
   type Release,
   readState,
   type SiteState,
-  type Turn,
+  type UpdateLock,
   withFailure,
   writeState,
 } from "./site-state.ts";
 import { ID_BYTES, type InstallRequest, type Transaction } from "./transaction.ts";
 
 /**
- * The turn lets only one box of a site install at a time. A box takes it by compare-and-swap on the `SiteState`, as in Zincati's FleetLock.
- * No leader is involved. A box keeps nothing about its turn in memory, because the installation restarts the agent.
+ * The update lock lets only one box of a site install at a time. A box takes it by compare-and-swap on the `SiteState`, as in Zincati's
+ * FleetLock. No leader is involved. A box keeps nothing about the lock in memory, because the installation restarts the agent.
  *
- * 1. A box starts the installer only after it has set its turn's step to `installing`. That write changes the revision, so an earlier write
- *    that would give the turn back, such as one from the agent's previous process, fails if it is still in flight.
- * 2. A box gives the turn back only when the installer reports that the installation has ended or has never begun.
- * 3. A turn never expires, because the update may have broken the box that holds it. Another box frees the turn only after the holder has
+ * 1. A box starts the installer only after it has set the lock's step to `installing`. That write changes the revision, so an earlier write
+ *    that would release the lock, such as one from the agent's previous process, fails if it is still in flight.
+ * 2. A box releases the lock only when the installer reports that the installation has ended or has never begun.
+ * 3. The lock never expires, because the update may have broken the box that holds it. Another box frees the lock only after the holder has
  *    been removed from the cluster, and then records a failure.
  */
 
-export interface Candidate extends Pick<Turn, "release" | "drain"> {
+export interface Candidate extends Pick<UpdateLock, "release" | "drain"> {
   /** The artifact's file. */
   readonly path: string;
 }
 
-export interface TurnTransaction extends Pick<Transaction, "id" | "installed" | "step" | "failure"> {
+export interface InstallerTransaction extends Pick<Transaction, "id" | "installed" | "step" | "failure"> {
   readonly manifest: Pick<Transaction["manifest"], "name">;
 }
 
-/** What does the work in a turn. It must keep its transaction on disk. See `InstallerClient` and `Restarts`. */
-export interface TurnInstaller {
+/** Does the work while this box holds the lock. It must keep its transaction on disk. See `InstallerClient` and `Restarts`. */
+export interface UpdateInstaller {
   /** Resolves with the current installation, or else the last one, or null. */
-  transaction(): Promise<TurnTransaction | null>;
+  transaction(): Promise<InstallerTransaction | null>;
   /** Starts an installation, which continues in the background. Only an error whose outcome is `refused` counts as a failure. */
   install(path: string, request: Pick<InstallRequest, "id" | "sha256">): Promise<unknown>;
 }
 
-export interface TurnOptions extends Pick<Context, "clock" | "random" | "logger"> {
+export interface UpdateLockerOptions extends Pick<Context, "clock" | "random" | "logger"> {
   readonly nodeId: string;
   readonly nodeName: string;
   readonly objects: RecordStore;
-  readonly installer: TurnInstaller;
-  /** True for the releases of `installer`. A turn for any other release belongs to another instance of `Turns` on this box. */
+  readonly installer: UpdateInstaller;
+  /** True for the releases of `installer`. A lock for any other release belongs to another instance of `UpdateLocker` on this box. */
   readonly isOwn: (release: Release) => boolean;
   /** The releases that this box wants and has verified, in the order of installation. */
   readonly candidates: () => readonly Candidate[];
@@ -59,7 +59,7 @@ export interface TurnOptions extends Pick<Context, "clock" | "random" | "logger"
   /** Why this box must not restart now, or null. */
   readonly obstacle: () => string | null;
   /** Moves the vote and the pods off this box, where necessary. A rejection postpones the installation. */
-  readonly prepare: (turn: Turn) => Promise<void>;
+  readonly prepare: (lock: UpdateLock) => Promise<void>;
   readonly isMember: (nodeId: string) => Promise<boolean>;
 }
 
@@ -71,15 +71,15 @@ type Outcome =
 const REMOVED: Outcome = { kind: "failed", why: "the box was removed from the cluster during its turn" };
 type Stored = Awaited<ReturnType<typeof readState>>;
 
-export class Turns {
+export class UpdateLocker {
   /** The installed releases, as last reported by the installer. */
   installed: Installed = {};
-  readonly #options: TurnOptions;
+  readonly #options: UpdateLockerOptions;
   readonly #backoff: Backoff;
   /** `patches` is the hash of the postponed release if that is of this kind. Their long wait must not hold back any other release. */
   #postponed: { why: string; untilMs: number; patches: string | null } | null = null;
 
-  constructor(options: TurnOptions) {
+  constructor(options: UpdateLockerOptions) {
     this.#options = options;
     this.#backoff = new Backoff(POSTPONE_MS.min, POSTPONE_MS.patchesMax, options.random);
   }
@@ -94,23 +94,23 @@ export class Turns {
   }
 
   /** Updates `installed`, and resolves with the installer's latest transaction. Passes on the installer's errors. */
-  async askInstaller(): Promise<TurnTransaction | null> {
+  async askInstaller(): Promise<InstallerTransaction | null> {
     const transaction = await this.#options.installer.transaction();
     this.installed = transaction?.installed ?? {};
     return transaction;
   }
 
-  /** Performs the next step of the turn protocol. Call it repeatedly, but never concurrently. Passes on store and installer errors. */
+  /** Performs the next step of the lock protocol. Call it repeatedly, but never concurrently. Passes on store and installer errors. */
   async advance(): Promise<void> {
     const { nodeId, objects, isMember } = this.#options;
     const stored = await readState(objects);
-    const { turn } = stored.state;
-    if (turn === null) await this.#take(stored);
-    else if (turn.nodeId === nodeId) await this.#hold(stored, turn);
-    else if (!(await isMember(turn.nodeId))) await this.#giveBack(stored, turn, REMOVED);
+    const lock = stored.state.turn;
+    if (lock === null) await this.#acquire(stored);
+    else if (lock.nodeId === nodeId) await this.#hold(stored, lock);
+    else if (!(await isMember(lock.nodeId))) await this.#unlock(stored, lock, REMOVED);
   }
 
-  async #take({ state, revision }: Stored): Promise<void> {
+  async #acquire({ state, revision }: Stored): Promise<void> {
     const { nodeId, nodeName: node, objects, isNext, obstacle, random } = this.#options;
     const transaction = await this.askInstaller();
     if (transaction && transaction.step !== "end")
@@ -119,34 +119,34 @@ export class Turns {
     if (next === undefined || !isNext() || (this.postponement ?? obstacle()) !== null) return;
     const { release, drain } = next;
     const id = randomHex(random, ID_BYTES);
-    const turn: Turn = { id, nodeId, node, release, drain, step: "preparing" };
-    await writeState(objects, { ...state, turn }, revision);
+    const lock: UpdateLock = { id, nodeId, node, release, drain, step: "preparing" };
+    await writeState(objects, { ...state, turn: lock }, revision);
   }
 
-  async #hold(stored: Stored, turn: Turn): Promise<void> {
-    if (!this.#options.isOwn(turn.release)) return;
+  async #hold(stored: Stored, lock: UpdateLock): Promise<void> {
+    if (!this.#options.isOwn(lock.release)) return;
     const transaction = await this.askInstaller();
-    if (transaction?.id === turn.id) {
-      if (transaction.step === "end") await this.#giveBack(stored, turn, outcomeOf(transaction));
+    if (transaction?.id === lock.id) {
+      if (transaction.step === "end") await this.#unlock(stored, lock, outcomeOf(transaction));
       return;
     }
-    const { name, version, sha256 } = turn.release;
+    const { name, version, sha256 } = lock.release;
     const candidate = this.#wanted(stored.state).find(({ release }) => release.sha256 === sha256);
-    if (candidate === undefined) return this.#giveBack(stored, turn, { kind: "cancelled" });
+    if (candidate === undefined) return this.#unlock(stored, lock, { kind: "cancelled" });
     const { objects, installer, obstacle, prepare, logger } = this.#options;
     // Check for obstacles again after `prepare`, because draining the box can take minutes.
-    const why = this.postponement ?? obstacle() ?? (await prepare(turn).then(obstacle, messageOf));
-    if (why !== null) return this.#giveBack(stored, turn, { kind: "postponed", why });
-    const state = { ...stored.state, turn: { ...turn, step: "installing" } } as const;
+    const why = this.postponement ?? obstacle() ?? (await prepare(lock).then(obstacle, messageOf));
+    if (why !== null) return this.#unlock(stored, lock, { kind: "postponed", why });
+    const state = { ...stored.state, turn: { ...lock, step: "installing" } } as const;
     const revision = await writeState(objects, state, stored.revision);
     logger.log("info", "Installing an update.", { name, version });
     try {
-      await installer.install(candidate.path, { id: turn.id, sha256 });
+      await installer.install(candidate.path, { id: lock.id, sha256 });
     } catch (error) {
-      // Only a refusal proves that the installation has not begun. After any other error, keep the turn until `advance` asks the installer.
+      // Only a refusal proves that the installation has not begun. After any other error, keep the lock until `advance` asks the installer.
       const isRefused = isTrivetError(error) && errorTraits(error.code).outcome === "refused";
       if (!isRefused) return this.#postpone(messageOf(error));
-      await this.#giveBack({ state, revision }, turn, { kind: "failed", why: messageOf(error) });
+      await this.#unlock({ state, revision }, lock, { kind: "failed", why: messageOf(error) });
     }
   }
 
@@ -156,7 +156,7 @@ export class Turns {
     return this.#options.candidates().filter(({ release }) => isDue(release));
   }
 
-  async #giveBack({ state, revision }: Stored, { release, node }: Turn, outcome: Outcome): Promise<void> {
+  async #unlock({ state, revision }: Stored, { release, node }: UpdateLock, outcome: Outcome): Promise<void> {
     const { objects, logger } = this.#options;
     if (outcome.kind !== "postponed") this.#backoff.reset();
     else if (this.postponement === null) this.#postpone(outcome.why, release);
@@ -173,7 +173,7 @@ export class Turns {
   }
 }
 
-function outcomeOf({ failure }: TurnTransaction): Outcome {
+function outcomeOf({ failure }: InstallerTransaction): Outcome {
   if (failure === null) return { kind: "done" };
   const { result, step, reason } = failure;
   if (result === "postponed") return { kind: "postponed", why: reason };
