@@ -33,7 +33,8 @@ export interface Place {
 
 export interface DesiredState {
   readonly settings: ReadonlyMap<string, { readonly value: unknown; readonly origin: Origin }>;
-  readonly apps: JsonObject;
+  /** Each program's configuration, which documents have under `apps`. */
+  readonly programs: JsonObject;
   readonly software: ReadonlyMap<string, SoftwareEntry>;
   readonly send: SendConfig | null;
   readonly tokens: ReadonlyMap<string, DeviceToken>;
@@ -51,7 +52,7 @@ export function desiredState({ channel = null, fleet, site }: SiteDocuments, pla
     ];
   };
   const settings = new Map<string, { readonly value: unknown; readonly origin: Origin }>();
-  let apps: JsonObject = {};
+  let programs: JsonObject = {};
   let send: SendConfig | null = null;
   const software = new Map<string, SoftwareEntry>();
   const tokens = new Map<string, DeviceToken>();
@@ -66,10 +67,10 @@ export function desiredState({ channel = null, fleet, site }: SiteDocuments, pla
       if (value === null) settings.delete(name);
       else settings.set(name, { value, origin });
     }
-    apps = mergePatch(apps, wanted.apps ?? {}) as JsonObject;
+    programs = mergePatch(programs, wanted.apps ?? {}) as JsonObject;
     if (wanted.send !== undefined) send = wanted.send;
   }
-  return { settings, apps, software, send, tokens };
+  return { settings, programs, software, send, tokens };
 }
 
 /** Sets each of `entries` in `target`, or deletes it if it is null. */

@@ -35,8 +35,8 @@ export const DOCUMENT_BYTES_MAX = 64 * 1024;
 export const TOO_LARGE = `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`;
 const DEPTH_MAX = 32;
 const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*/g;
-/** The number of apps is limited because they are all written in one log entry. */
-const APPS_MAX = 100;
+/** The number of programs is limited because their configurations are all written in one log entry. */
+const PROGRAMS_MAX = 100;
 /** The number of software entries is limited because each node reports its progress on all of them in one presence message. */
 const SOFTWARE_MAX = 20;
 export const DEVICE_ROLES = ["reader", "writer"] as const;
@@ -156,7 +156,10 @@ const DESIRED_CONFIG = object({
   ),
   apps: optional(
     "The configuration of your programs: any JSON, under each program's name.",
-    v.pipe(record(NAME, v.unknown()), v.maxEntries(APPS_MAX, `must have at most ${APPS_MAX} entries`)),
+    v.pipe(
+      record(NAME, v.unknown()),
+      v.maxEntries(PROGRAMS_MAX, `must have at most ${PROGRAMS_MAX} entries`),
+    ),
   ),
   software: optional(
     "The artifacts to install, by name. An entry replaces the earlier one as a whole.",

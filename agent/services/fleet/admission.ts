@@ -23,7 +23,7 @@ import {
   type SignedJson,
 } from "../../protocol/keys/signature.ts";
 import { followSuccessions } from "../../protocol/keys/succession.ts";
-import { appTexts } from "./program-files.ts";
+import { programConfigTexts } from "./program-files.ts";
 
 /** The fleet's document is processed first, since it may introduce the keys that sign the site's document. */
 const NAMES: readonly DocumentName[] = ["fleet", "site"];
@@ -158,7 +158,7 @@ export function admit(offered: Documents, known: StoredFleet): Admission {
         const present = isBinding ? stored.content.version : 0;
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
-        // Check that the sealed values can be decrypted, or the apps would have no configuration after the next start. A new site document
+        // Check that the sealed values can be decrypted, or the programs would have no configuration after the next start. A new site document
         // is normally checked together with the fleet document. But if the current two documents already fail to decrypt, as after a key
         // change, the new one is checked alone, so that the operator can fix one document at a time.
         const isPaired =
@@ -196,7 +196,7 @@ function withSuccessions(
 }
 
 function assertDecryptable(documents: SiteDocuments, enrolment: Enrolment): void {
-  appTexts(documents, enrolment);
+  programConfigTexts(documents, enrolment);
   openSealedValues([...desiredState(documents, { ...enrolment, node: null }).settings], enrolment);
 }
 

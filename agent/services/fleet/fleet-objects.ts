@@ -4,5 +4,5 @@ export const FLEET_OBJECTS = { kind: "fleet", limit: 10 } as const;
 export const ENROLMENT = "enrolment";
 export const CATALOG = "apps";
 
-/** Apps read their configuration from `fleet-app//NAME`. Sealed values are stored encrypted. */
-export const APP_KIND = "fleet-app";
+/** Programs read their configuration from `fleet-app//NAME`. Sealed values are stored encrypted. */
+export const PROGRAM_CONFIG_KIND = "fleet-app";

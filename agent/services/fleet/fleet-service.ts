@@ -12,7 +12,7 @@ import { ENROLMENT_BYTES_MAX } from "../../protocol/documents/limits.ts";
 import type { FleetReport } from "../../protocol/reports/report-format.ts";
 import type { RevokedPerson } from "../../protocol/tunnel/grant.ts";
 import type { AppsLink } from "./apps-link.ts";
-import { APP_KIND, ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
+import { ENROLMENT, FLEET_OBJECTS, PROGRAM_CONFIG_KIND } from "./fleet-objects.ts";
 import type { NodeFleetStatus, SiteView } from "./fleet-report.ts";
 import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
 
@@ -133,11 +133,11 @@ export class FleetService implements Service {
     this.#site?.onStatus({ status, peers: bus.peers(), names });
   }
 
-  /** Calls `decryptApp` for an app object. Returns null if nothing in the object is sealed. Throws `busy` until the enrolment is loaded. */
+  /** Calls `decryptProgramConfig` for an object with a program's configuration. Returns null if nothing in the object is sealed. Throws `busy` until the enrolment is loaded. */
   decrypt(kind: string, body: Uint8Array): string | null {
-    const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
+    const text = kind === PROGRAM_CONFIG_KIND ? Buffer.from(body).toString() : "";
     if (!text.includes('"sealed"')) return null;
-    if (this.#site?.enrolment) return this.#site.decryptApp(text);
+    if (this.#site?.enrolment) return this.#site.decryptProgramConfig(text);
     throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
   }
 

@@ -11,7 +11,7 @@ import { FleetDocuments, type FleetDocumentsOptions } from "./fleet-documents.ts
 import { assessSiteHealth, type SiteHealth, type SiteView } from "./fleet-report.ts";
 import { FleetStore } from "./fleet-store.ts";
 import { ProgramConfiguration, type ProgramConfigurationOptions } from "./program-configuration.ts";
-import { decryptApp } from "./program-files.ts";
+import { decryptProgramConfig } from "./program-files.ts";
 import { Revocations, type RevocationsOptions } from "./revocations.ts";
 import { RevokedAccess, type RevokedAccessOptions } from "./revoked-access.ts";
 import { SiteEnrolment, type SiteEnrolmentOptions } from "./site-enrolment.ts";
@@ -131,11 +131,11 @@ export class FleetSite {
     return this.#link.partitionedBoxes.lookFor(nodeId);
   }
 
-  /** Calls `decryptApp` with the key of this site, which must be enrolled. */
-  decryptApp(text: string): string | null {
+  /** Calls `decryptProgramConfig` with the key of this site, which must be enrolled. */
+  decryptProgramConfig(text: string): string | null {
     const { enrolment } = this;
     invariant(enrolment !== null, "only an enrolled site has a key");
-    return decryptApp(text, enrolment);
+    return decryptProgramConfig(text, enrolment);
   }
 
   onStatus(view: SiteView): void {

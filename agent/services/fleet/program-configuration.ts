@@ -7,13 +7,13 @@ import { desiredState, type SiteDocuments } from "../../protocol/documents/desir
 import type { Enrolment } from "../../protocol/documents/enrolment.ts";
 import { type Documents, documentContents, parseStoredFleet, type StoredFleet } from "./admission.ts";
 import type { FleetStore, FleetStoreOptions } from "./fleet-store.ts";
-import { appTexts, storeApps, writeAppFiles } from "./program-files.ts";
+import { programConfigTexts, storeProgramConfigs, writeProgramFiles } from "./program-files.ts";
 import {
-  APP_HEALTH_OBJECTS,
-  type AppHealth,
-  findAppProblems,
+  findProgramProblems,
   type OutdatedHealth,
   outdateHealth,
+  PROGRAM_HEALTH_OBJECTS,
+  type ProgramHealth,
 } from "./program-health.ts";
 import { IDLE_MS } from "./site-link.ts";
 
@@ -41,7 +41,7 @@ export class ProgramConfiguration {
   /** The etag of the documents whose configuration this node last stored as leader. */
   #storedEtag: string | null = null;
   /** Null until the site is enrolled. */
-  #health: AppHealth | null = null;
+  #health: ProgramHealth | null = null;
 
   constructor(options: ProgramConfigurationOptions, site: ConfiguredSite) {
     this.#options = options;
@@ -51,11 +51,11 @@ export class ProgramConfiguration {
 
   /** Begins to follow the programs' health reports, unless it does so already. */
   watchHealth(): void {
-    this.#health ??= new ObjectMirror({ ...this.#options, ...APP_HEALTH_OBJECTS });
+    this.#health ??= new ObjectMirror({ ...this.#options, ...PROGRAM_HEALTH_OBJECTS });
   }
 
   findProblems(known: StoredFleet): readonly Problem[] {
-    return findAppProblems(this.#health, () => desiredApps(known), this.#outdatedHealth);
+    return findProgramProblems(this.#health, () => desiredConfigs(known), this.#outdatedHealth);
   }
 
   reconcile(): void {
@@ -63,10 +63,11 @@ export class ProgramConfiguration {
     else this.#storedEtag = null;
   }
 
-  /** Brings this box's files up to date. Rejects like `appTexts` and `writeAppFiles`. */
+  /** Brings this box's files up to date. Rejects like `programConfigTexts` and `writeProgramFiles`. */
   async writeFiles(documents: SiteDocuments, enrolment: Enrolment): Promise<void> {
     const { appDirectory } = this.#options;
-    if (appDirectory !== null) await writeAppFiles(appDirectory, appTexts(documents, enrolment), enrolment);
+    if (appDirectory !== null)
+      await writeProgramFiles(appDirectory, programConfigTexts(documents, enrolment), enrolment);
   }
 
   /** Returns the write that marks a program's health report as outdated if `documents` reconfigure it. Empty if nothing would change. */
@@ -74,7 +75,9 @@ export class ProgramConfiguration {
     if (this.#health === null || Object.keys(documents).length === 0) return {};
     const next = parseStoredFleet(known.enrolmentText, documents, known);
     const before = this.#outdatedHealth;
-    const text = JSON.stringify(outdateHealth(this.#health, desiredApps(known), desiredApps(next), before));
+    const text = JSON.stringify(
+      outdateHealth(this.#health, desiredConfigs(known), desiredConfigs(next), before),
+    );
     return text === JSON.stringify(before) ? {} : { [OUTDATED]: Buffer.from(text) };
   }
 
@@ -86,7 +89,7 @@ export class ProgramConfiguration {
     // Write nothing while a stored document is unusable, so that the programs keep their configuration.
     if (known === null || known.fault !== null || known.etag === this.#storedEtag) return;
     try {
-      await storeApps(objects, appTexts(documentContents(known), known.enrolment));
+      await storeProgramConfigs(objects, programConfigTexts(documentContents(known), known.enrolment));
       this.#storedEtag = known.etag;
     } catch (reason) {
       const level = isTrivetError(reason) ? "debug" : "error";
@@ -99,6 +102,6 @@ export class ProgramConfiguration {
   }
 }
 
-function desiredApps(known: StoredFleet): JsonObject {
-  return desiredState(documentContents(known), { ...known.enrolment, node: null }).apps;
+function desiredConfigs(known: StoredFleet): JsonObject {
+  return desiredState(documentContents(known), { ...known.enrolment, node: null }).programs;
 }

@@ -7,17 +7,17 @@ const REASON_LENGTH_MAX = 300;
 const UNCONFIRMED = "the app has not reported its health since its configuration changed";
 const UNREADABLE = 'the health object must be {"ok": true} or {"ok": false, "reason": "…"}';
 
-/** Maps an app's name to the revision of its health report. It lists only reports that predate the app's current configuration. */
+/** Maps a program's name to the revision of its health report. It lists only reports that predate the program's current configuration. */
 export type OutdatedHealth = Readonly<Record<string, number>>;
 
 /**
- * Applications report their health by writing `{ "ok": true }` or `{ "ok": false, "reason": "…" }` to `app-health//APP`. A change to an
- * app's configuration makes its report outdated until the app writes a new one. An app that crashes on its new configuration therefore does
+ * Programs report their health by writing `{ "ok": true }` or `{ "ok": false, "reason": "…" }` to `app-health//NAME`. A change to a
+ * program's configuration makes its report outdated until the program writes a new one. A program that crashes on its new configuration therefore does
  * not appear healthy.
  */
-export type AppHealth = ObjectMirror<{ readonly revision: number; readonly fault: string | null }>;
+export type ProgramHealth = ObjectMirror<{ readonly revision: number; readonly fault: string | null }>;
 
-export const APP_HEALTH_OBJECTS = {
+export const PROGRAM_HEALTH_OBJECTS = {
   kind: "app-health",
   limit: 1_000,
   read: ({ revision, body }: { revision: number; body: Uint8Array }) => ({
@@ -26,36 +26,41 @@ export const APP_HEALTH_OBJECTS = {
   }),
 };
 
-/** Returns a problem for each app whose health report is negative or outdated. Skips apps not in `apps`, which may have been uninstalled. */
-export function findAppProblems(
-  health: AppHealth | null,
-  apps: () => JsonObject,
+/** Returns a problem for each program whose health report is negative or outdated. Skips programs not in `programs`, which may have been uninstalled. */
+export function findProgramProblems(
+  health: ProgramHealth | null,
+  programs: () => JsonObject,
   outdated: OutdatedHealth,
 ): readonly Problem[] {
-  return [...(health?.all ?? [])].flatMap(([app, { revision, fault }]): readonly Problem[] => {
-    const why = outdated[app] === revision ? UNCONFIRMED : fault;
-    if (why === null || !Object.hasOwn(apps(), app)) return [];
+  return [...(health?.all ?? [])].flatMap(([program, { revision, fault }]): readonly Problem[] => {
+    const why = outdated[program] === revision ? UNCONFIRMED : fault;
+    if (why === null || !Object.hasOwn(programs(), program)) return [];
     return [
-      changeProblem(why === fault ? "an-app-is-unhealthy" : "an-app-has-not-confirmed", `apps/${app}`, why),
+      changeProblem(
+        why === fault ? "an-app-is-unhealthy" : "an-app-has-not-confirmed",
+        `apps/${program}`,
+        why,
+      ),
     ];
   });
 }
 
-/** Returns the health reports that are outdated after the site's app configurations change from `before` to `after`. */
+/** Returns the health reports that are outdated after the site's program configurations change from `before` to `after`. */
 export function outdateHealth(
-  health: AppHealth,
+  health: ProgramHealth,
   before: JsonObject,
   after: JsonObject,
   outdated: OutdatedHealth,
 ): OutdatedHealth {
-  const isChanged = (app: string): boolean => JSON.stringify(before[app]) !== JSON.stringify(after[app]);
-  const revisions = [...(health.all ?? [])].map(([app, { revision }]) => [app, revision] as const);
+  const isChanged = (program: string): boolean =>
+    JSON.stringify(before[program]) !== JSON.stringify(after[program]);
+  const revisions = [...(health.all ?? [])].map(([program, { revision }]) => [program, revision] as const);
   return Object.fromEntries(
-    revisions.filter(([app, revision]) => isChanged(app) || outdated[app] === revision),
+    revisions.filter(([program, revision]) => isChanged(program) || outdated[program] === revision),
   );
 }
 
-/** Null if the app is healthy. */
+/** Null if the program is healthy. */
 function parseFault(body: Uint8Array): string | null {
   const { ok, reason } = parseJsonObject(body) ?? {};
   if (typeof ok !== "boolean") return UNREADABLE;

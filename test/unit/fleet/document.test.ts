@@ -203,7 +203,7 @@ t.test("desiredState() applies the fleet's rules to its base document, then the 
     apps: { till: { receipt: { logo: null } } },
   };
   const documents: SiteDocuments = { fleet: { ...SHOP, rules }, site };
-  const { settings, apps } = desiredState(documents, HOME);
+  const { settings, programs: apps } = desiredState(documents, HOME);
   t.strictSame(apps, { till: { currency: "SEK", receipt: { width: 32 } } });
   t.strictSame([...settings], [["backup-keep", { value: 9, origin: "fleet rule" }]]);
   const onTill = desiredState(documents, { ...HOME, node: "till-2" }).settings;
@@ -211,7 +211,7 @@ t.test("desiredState() applies the fleet's rules to its base document, then the 
   t.strictSame(desiredState({ fleet: null, site: null }, HOME), {
     settings: new Map(),
     tokens: new Map(),
-    apps: {},
+    programs: {},
     send: null,
     software: new Map(),
   });
@@ -231,7 +231,9 @@ t.test(
     const values = [{ sealed: "AAAA" }, { file: "pin.txt" }];
     for (const [first, second] of [values, values.toReversed()]) {
       const [fleet, site] = [first, second].map((pin) => ({ ...SHOP, apps: { pin } }));
-      t.strictSame(desiredState({ fleet: fleet ?? null, site: site ?? null }, HOME).apps, { pin: second });
+      t.strictSame(desiredState({ fleet: fleet ?? null, site: site ?? null }, HOME).programs, {
+        pin: second,
+      });
     }
   },
 );

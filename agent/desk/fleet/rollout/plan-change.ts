@@ -65,7 +65,7 @@ function nodesIn(document: FleetDocument | null): readonly string[] {
 
 /** Returns the values that apply at `place`, as a flat map with keys such as `settings/log-level`. */
 function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
-  const { settings, apps, software, send, tokens } = desiredState(documents, place);
+  const { settings, programs: apps, software, send, tokens } = desiredState(documents, place);
   const members = { broker: desiredBroker(documents), labels: documents.site?.labels, send };
   return new Map([
     ...Object.entries(members).flatMap(([member, values]) =>
