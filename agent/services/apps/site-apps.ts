@@ -39,16 +39,11 @@ import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../fleet/apps-
 import { CATALOG, FLEET_OBJECTS } from "../fleet/fleet-objects.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import { AppController } from "./site/app-controller.ts";
-import {
-  APP_KIND,
-  type AppState,
-  parseState,
-  revisionOf,
-  type SiteApp,
-  TIMEOUT_MS,
-} from "./site/app-state.ts";
+import { APP_KIND, TIMEOUT_MS } from "./site/app-record.ts";
+import { type AppState, parseState, revisionOf, type SiteApp } from "./site/app-state.ts";
 import { findProblems, summarize } from "./site/app-status.ts";
 import type { AppAccess } from "./site/app-tokens.ts";
+import { findCondition } from "./site/conditions.ts";
 import { Downloads, type NodeApps, RELEASE_KIND, shortHash } from "./site/downloads.ts";
 import { countPods } from "./site/health.ts";
 import { TableController } from "./tables/table-controller.ts";
@@ -234,7 +229,8 @@ export class SiteApps implements AppsLink {
   }
 
   evidenceOf(app: string): string | null {
-    return this.#apps.find(({ name }) => name === app)?.state.incident?.evidence ?? null;
+    const found = this.#apps.find(({ name }) => name === app);
+    return (found && findCondition(found.state, "LastFailure")?.evidence) ?? null;
   }
 
   namespaceOf(app: string): string | null {

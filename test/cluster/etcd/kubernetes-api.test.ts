@@ -22,6 +22,7 @@ import type { Release } from "../../../agent/protocol/apps/release.ts";
 import { AppController } from "../../../agent/services/apps/site/app-controller.ts";
 import { AppObjects } from "../../../agent/services/apps/site/app-objects.ts";
 import { type AppState, changeState } from "../../../agent/services/apps/site/app-state.ts";
+import { findCondition } from "../../../agent/services/apps/site/conditions.ts";
 import { Takeovers } from "../../../agent/services/failover/lease.ts";
 import { type Mark, type RecordStore, writeRecords } from "../../../agent/services/failover/records.ts";
 import { PORTS } from "../../../agent/services/kubernetes/box-layout.ts";
@@ -369,7 +370,10 @@ t.test("after a restore, an app runs its upgrade hooks again", async (t) => {
 
   await markRestore(objects, null, true);
   await endNextRun("Failed");
-  const { reason } = await untilApp("the app is unhealthy", ({ trouble }) => trouble);
+  const { reason } = await untilApp(
+    "the app is unhealthy",
+    (state) => findCondition(state, "Unhealthy") ?? null,
+  );
   t.match(reason, /upgrade hooks have failed after a restore: Pod migrate has failed/);
 
   attempt += 1;
@@ -377,7 +381,7 @@ t.test("after a restore, an app runs its upgrade hooks again", async (t) => {
   const retried = await untilApp("the retry is done", (state) =>
     state.good?.attempt === attempt ? state : null,
   );
-  t.strictSame([retried.trouble, retried.unmigrated], [null, null]);
+  t.strictSame([findCondition(retried, "Unhealthy"), retried.unmigrated], [undefined, null]);
 });
 
 t.test("while the agent is down, only the kubeconfigs that have ended are refused", async (t) => {

@@ -2,13 +2,15 @@ import { globSync } from "node:fs";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { t } from "tap";
-import { parseState as parseAppState } from "../../../agent/services/apps/site/app-state.ts";
+import { APP_RECORD } from "../../../agent/services/apps/site/app-record.ts";
 import { parseRoster } from "../../../agent/services/kubernetes/node/roster.ts";
 import { parseState as parseUpdateState } from "../../../agent/services/update/site-state.ts";
 import { findFixtures, unpack } from "../../fixtures/fixture-files.ts";
 
 /** A stored value begins with the object's UID. */
 const UID_BYTES = 36;
+
+const parseAppState = (body: Uint8Array) => APP_RECORD.parse(body);
 
 /** `prefix` is the start of the objects' keys, in which a NUL ends the kind and another the namespace. */
 const RECORDS = [

@@ -3,7 +3,6 @@ import { findRestoreMark, type RestoreMark } from "../../../core/datastore/resto
 import type { Context } from "../../../platform/async/context.ts";
 import { randomHex } from "../../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
-import { EVIDENCE_LENGTH_MAX, REASON_LENGTH_MAX } from "../../../protocol/apps/app-report.ts";
 import { nameUpgradeHooks } from "../../../protocol/apps/hooks.ts";
 import type { Manifest } from "../../../protocol/apps/manifest.ts";
 import { type RenderOptions, render } from "../../../protocol/apps/placeholders.ts";
@@ -11,8 +10,10 @@ import { type Release, type ReleaseId, releaseFailed } from "../../../protocol/a
 import type { KubeClient } from "../../kubernetes/node/kube-client.ts";
 import { Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { AppObjects, pathsWithout, withHashes } from "./app-objects.ts";
-import { changeState, isSameRevision, type Revision, type SiteApp, type Trouble } from "./app-state.ts";
+import type { Diagnosis, Revision } from "./app-record.ts";
+import { changeState, isSameRevision, needsInstalling, type SiteApp } from "./app-state.ts";
 import { type AppAccess, isDenied } from "./app-tokens.ts";
+import { diagnose, findCondition } from "./conditions.ts";
 import { ErrorRecorder } from "./error-recorder.ts";
 import { Installation } from "./installation.ts";
 import { pruneRestored } from "./inventory.ts";
@@ -65,7 +66,8 @@ export class AppController {
     for (const app of client() === null ? [] : apps) {
       const { name, entry, wanted, state } = app;
       if (wanted === null && state.objects.length === 0 && state.good === null) continue;
-      const input = [entry, wanted, wanted && isImported(wanted.release), state.failure?.revision];
+      const stalled = findCondition(state, "Stalled");
+      const input = [entry, wanted, wanted && isImported(wanted.release), stalled?.revision];
       this.#reconciler.ensure(
         `look after ${name}`,
         input,
@@ -104,8 +106,7 @@ export class AppController {
     }
     const app = { ...known, state };
     const { wanted } = app;
-    const isNew =
-      wanted !== null && ![state.good, state.failure?.revision].some((each) => isSameRevision(each, wanted));
+    const isNew = wanted !== null && needsInstalling(state, wanted);
     if (isNew && (await this.#install(app, cluster, wanted))) return;
     // A box that has just taken over may still be loading the revision that the previous one has begun to install.
     if (isNew && isSameRevision(state.begun?.revision, wanted)) return;
@@ -119,16 +120,12 @@ export class AppController {
   async #migrate(app: SiteApp, cluster: AppObjects, good: Revision, mark: RestoreMark): Promise<void> {
     const installation = this.#installation(app, cluster, good);
     if (installation === null) return;
-    let unmigrated: Trouble | null = null;
+    let unmigrated: Diagnosis | null = null;
     try {
       if (mark.runsHooks) await installation.migrate(app.state, mark.revision);
     } catch (error) {
       if (!isTrivetError(error, "release-failed")) throw error;
-      const evidence = typeof error.cause === "string" && {
-        evidence: error.cause.slice(0, EVIDENCE_LENGTH_MAX),
-      };
-      const reason = `its upgrade hooks have failed after a restore: ${error.message}`;
-      unmigrated = { reason: reason.slice(0, REASON_LENGTH_MAX), ...evidence };
+      unmigrated = diagnose(error, "its upgrade hooks have failed after a restore: ");
     }
     await changeState(this.#options.objects, app.name, () => ({ restored: mark.revision, unmigrated }));
   }
@@ -138,7 +135,7 @@ export class AppController {
     const { objects, isImported } = this.#options;
     return this.#errorRecorder.install(app.name, revision, async () => {
       const installation = this.#installation(app, cluster, revision);
-      await changeState(objects, app.name, () => ({ wait: null }));
+      await changeState(objects, app.name, () => ({ clear: ["Waiting"] }));
       if (installation === null || !isImported(revision.release)) return false;
       await installation.install(app.state);
       return true;
@@ -150,11 +147,10 @@ export class AppController {
     for (const path of state.objects) await cluster.prune(path);
     await changeState(this.#options.objects, name, () => ({
       good: null,
-      trouble: null,
       begun: null,
       objects: [],
       volumes: [],
-      ...(wanted === null && { failure: null, incident: null, wait: null }),
+      clear: wanted === null ? ["Unhealthy", "Stalled", "Waiting", "LastFailure"] : ["Unhealthy"],
     }));
   }
 

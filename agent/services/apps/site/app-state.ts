@@ -1,67 +1,32 @@
 import { isDeepStrictEqual } from "node:util";
-import * as v from "valibot";
-import { object, type Parsed, parse, record } from "../../../core/config/schema.ts";
-import { JsonRecord, type RecordStore } from "../../../core/datastore/json-record.ts";
+import type { RecordStore } from "../../../core/datastore/json-record.ts";
 import type { Target } from "../../../protocol/apps/app-document.ts";
 import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
+import { APP_RECORD, EMPTY, type Revision, type StoredState } from "./app-record.ts";
+import { type Condition, type ConditionType, findCondition } from "./conditions.ts";
 
-/** The objects of this kind are `sealing-keys`, and for each app `document.APP` and `state.APP`. */
-export const APP_KIND = "app";
-export const TIMEOUT_MS = 10_000;
+/** The field of the stored record that holds each type of condition, or null in its absence. */
+const STORED_AS = {
+  Unhealthy: "trouble",
+  Stalled: "failure",
+  Waiting: "wait",
+  Retrying: "obstacle",
+  LastFailure: "incident",
+} as const satisfies Record<ConditionType, keyof StoredState>;
 
-/** All that determines an app's objects at one site. A change of any field is installed, verified and rolled back like a release. */
-const REVISION = object({
-  /** A `ReleaseId`. */
-  release: object({ sha256: v.string(), bytes: v.number(), number: v.number(), origin: v.number() }),
-  labels: record(v.string(), v.string()),
-  /** See `Target`. */
-  restart: v.number(),
-  attempt: v.number(),
-});
-export type Revision = Parsed<typeof REVISION>;
-
-/** What is wrong with an app. */
-const TROUBLE = object({
-  /** It quotes no value and no log line, and stays the same while the cause does. */
-  reason: v.string(),
-  /** Messages, events and log lines. */
-  evidence: v.exactOptional(v.string()),
-  /** True if a box that is down may be the cause. */
-  isExcused: v.exactOptional(v.boolean()),
-});
-export type Trouble = Parsed<typeof TROUBLE>;
+type PlainFields = Omit<StoredState, (typeof STORED_AS)[ConditionType]>;
 
 /** What a site has done about one app. One box at a time writes it, and the next one continues from it. */
-const APP_STATE = object({
-  /** The last revision that became ready, and the Unix time in milliseconds at which it did. */
-  good: v.nullable(REVISION),
-  readyMs: v.number(),
-  /** What has gone wrong with `good` since then. */
-  trouble: v.nullable(TROUBLE),
-  /** The revision that the site has given up on. */
-  failure: v.nullable(object({ ...TROUBLE.entries, revision: REVISION })),
-  /** The last crash, `trouble` or `failure`, which stays when that is over. `atMs` is a Unix time just after it began. */
-  incident: v.nullable(object({ ...TROUBLE.entries, release: v.number(), atMs: v.number() })),
-  /** Why the wanted revision cannot be installed yet. */
-  wait: v.nullable(object({ reason: v.string(), revision: REVISION })),
-  /** The error that has kept the site from changing the app for a while. */
-  obstacle: v.nullable(TROUBLE),
-  /** Null unless Kubernetes may have objects of another revision than `good`. `hooks` counts the hooks that have completed. */
-  begun: v.nullable(object({ revision: REVISION, hooks: v.number() })),
-  /** The upgrade hooks of `good`, which `trivet restore` names before it asks. */
-  hooks: v.array(v.string()),
-  /** The revision of the last `RestoreMark` that has been dealt with. */
-  restored: v.number(),
-  /** Why the upgrade hooks have failed after that restore. */
-  unmigrated: v.nullable(TROUBLE),
-  /** The API paths of all objects that the app may have created. */
-  objects: v.array(v.string()),
-  /** The API paths of the app's claims that have had a volume. */
-  volumes: v.array(v.string()),
-  /** A random key for the hashes in annotations, which would otherwise let a reader guess a weak password. */
-  salt: v.string(),
-});
-export type AppState = Parsed<typeof APP_STATE>;
+export interface AppState extends PlainFields {
+  readonly conditions: readonly Condition[];
+}
+
+/** The fields to replace in an `AppState`. The conditions that it does not name stay as they are. */
+export interface StateChange extends Partial<PlainFields> {
+  readonly clear?: readonly ConditionType[];
+  /** Each replaces the condition of its type, even if that is in `clear`. */
+  readonly set?: readonly Condition[];
+}
 
 /** One app as this site knows it. */
 export interface SiteApp {
@@ -72,34 +37,34 @@ export interface SiteApp {
   readonly wanted: Revision | null;
 }
 
-const EMPTY: AppState = {
-  good: null,
-  readyMs: 0,
-  trouble: null,
-  failure: null,
-  wait: null,
-  obstacle: null,
-  begun: null,
-  incident: null,
-  objects: [],
-  volumes: [],
-  salt: "",
-  hooks: [],
-  restored: 0,
-  unmigrated: null,
-};
-
-const RECORD = new JsonRecord<AppState>({
-  kind: APP_KIND,
-  timeoutMs: TIMEOUT_MS,
-  absent: EMPTY,
-  defaults: EMPTY,
-  check: (found, refuse) => parse(APP_STATE, found, refuse),
-});
-
 /** Throws like `JsonRecord.parse`. */
 export function parseState(body: Uint8Array | undefined): AppState {
-  return body === undefined ? EMPTY : RECORD.parse(body);
+  return fromStored(body === undefined ? EMPTY : APP_RECORD.parse(body));
+}
+
+/** Applies what `change` returns. See `JsonRecord.change`. */
+export async function changeState(
+  objects: RecordStore,
+  app: string,
+  change: (state: AppState) => StateChange,
+): Promise<AppState> {
+  const apply = (stored: StoredState) => applyChange(stored, change(fromStored(stored)));
+  return fromStored(await APP_RECORD.change(objects, `state.${app}`, apply));
+}
+
+function fromStored(stored: StoredState): AppState {
+  const { trouble, failure, wait, obstacle, incident, ...fields } = stored;
+  const conditions = Object.entries(STORED_AS)
+    .filter(([, field]) => stored[field] !== null)
+    .map(([type, field]) => ({ ...stored[field], type }) as Condition);
+  return { ...fields, conditions };
+}
+
+/** Changes the record rather than rebuilding it, so that it keeps the fields of a newer build. */
+function applyChange(stored: StoredState, { clear = [], set = [], ...fields }: StateChange): StoredState {
+  const cleared = clear.map((type) => [STORED_AS[type], null]);
+  const replaced = set.map(({ type, ...details }) => [STORED_AS[type], details]);
+  return { ...stored, ...fields, ...Object.fromEntries([...cleared, ...replaced]) };
 }
 
 /** Returns the revision that the site should run, or null if it should not have the app. `version` is the `rankOf` the document. */
@@ -124,11 +89,8 @@ export function isSameRevision(
   return isDeepStrictEqual(one ?? null, other ?? null);
 }
 
-/** Replaces the fields that `change` returns. See `JsonRecord.change`. */
-export function changeState(
-  objects: RecordStore,
-  app: string,
-  change: (state: AppState) => Partial<AppState>,
-): Promise<AppState> {
-  return RECORD.change(objects, `state.${app}`, (state) => ({ ...state, ...change(state) }));
+/** True unless the site has installed this revision, or has given up on it. */
+export function needsInstalling(state: AppState, revision: Revision): boolean {
+  const stalled = findCondition(state, "Stalled");
+  return !isSameRevision(state.good, revision) && !isSameRevision(stalled?.revision, revision);
 }

@@ -22,7 +22,7 @@ import type { WebOptions } from "../../../protocol/link/web.ts";
 import { callHost } from "../../kubernetes/host-client.ts";
 import type { ImageShare } from "../../kubernetes/node/image-share.ts";
 import { ArtifactCache, type CachedFile, type CacheOptions } from "../../update/artifact-cache.ts";
-import { TIMEOUT_MS } from "./app-state.ts";
+import { TIMEOUT_MS } from "./app-record.ts";
 
 /** Each release that the site needs is one object of this kind, named by its hash. */
 export const RELEASE_KIND = "app-release";

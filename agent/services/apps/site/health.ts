@@ -63,7 +63,7 @@ type Count =
 
 /** Why an object is not ready. */
 export interface Fault {
-  /** See `Trouble`. */
+  /** See `Diagnosis`. */
   readonly reason: string;
   /** `failed` will not pass by itself. `crash` may also describe an object that is ready again. */
   readonly is: "failed" | "crash" | "unready";

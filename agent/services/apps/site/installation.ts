@@ -23,7 +23,8 @@ import {
   type Placed,
   pathsWithout,
 } from "./app-objects.ts";
-import { type AppState, isSameRevision, type Revision } from "./app-state.ts";
+import type { Revision } from "./app-record.ts";
+import { type AppState, isSameRevision, type StateChange } from "./app-state.ts";
 import { claimsOf, collectEvidence, type Fault, findFault, hasFailed, isTask, runsPods } from "./health.ts";
 
 const POLL_MS = 1_000;
@@ -40,7 +41,7 @@ export interface InstallationOptions extends Pick<Context, "scope" | "clock"> {
   /** The revision's objects as this site applies them. */
   readonly objects: readonly Manifest[];
   readonly timeoutMs: number;
-  readonly change: (change: (state: AppState) => Partial<AppState>) => Promise<AppState>;
+  readonly change: (change: (state: AppState) => StateChange) => Promise<AppState>;
   /** False once the app has another goal, or the controllers have moved to another box. */
   readonly isWanted: () => boolean;
   readonly isBoxDown: () => boolean;
@@ -81,8 +82,7 @@ export class Installation {
     const { begun } = await change((state) => ({
       begun: isSameRevision(state.begun?.revision, revision) ? state.begun : { revision, hooks: 0 },
       objects: [...new Set([...state.objects, ...all.map(({ path }) => path)])],
-      wait: null,
-      obstacle: null,
+      clear: ["Waiting", "Retrying"],
     }));
     const run = hashOf(revision, salt);
     const placedHooks = (when: "pre" | "post") =>
@@ -103,8 +103,7 @@ export class Installation {
     await change((state) => ({
       good: revision,
       readyMs: clock.wallMs(),
-      trouble: null,
-      failure: null,
+      clear: ["Unhealthy", "Stalled"],
       begun: null,
       hooks: nameUpgradeHooks(objects),
       unmigrated: isUpgrade ? null : state.unmigrated,

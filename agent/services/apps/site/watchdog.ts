@@ -3,8 +3,10 @@ import { messageOf } from "../../../platform/trivet-error.ts";
 import type { CatalogEntry } from "../../../protocol/apps/catalog.ts";
 import type { Manifest } from "../../../protocol/apps/manifest.ts";
 import { type AppObjects, claimsFor, isFoundation, type Placed } from "./app-objects.ts";
-import type { AppState, Trouble } from "./app-state.ts";
+import type { Diagnosis } from "./app-record.ts";
+import type { AppState, StateChange } from "./app-state.ts";
 import { isAccessSecret } from "./app-tokens.ts";
+import { type Condition, findCondition } from "./conditions.ts";
 import { collectEvidence, type Fault, findFault, isTask, runsPods } from "./health.ts";
 import { lastingOf, withAccessSecrets } from "./installation.ts";
 
@@ -39,7 +41,7 @@ export class Watchdog {
   /** The version of each object after it was last applied, by path. An object that still has it needs no repair. */
   readonly #versions = new Map<string, string>();
   #repairedMs = Number.NEGATIVE_INFINITY;
-  #damage: Trouble | null = null;
+  #damage: Diagnosis | null = null;
   /** A recent crash that the last check has seen. */
   #crash: Fault | null = null;
   #unreadySinceMs = Number.POSITIVE_INFINITY;
@@ -49,7 +51,7 @@ export class Watchdog {
   }
 
   /** Resolves with the changes to the app's state. Call it every few seconds. Rejects as `KubeClient` does. */
-  async check(state: AppState): Promise<Partial<AppState>> {
+  async check(state: AppState): Promise<StateChange> {
     const { clock } = this.#options;
     const volumes = new Set(state.volumes);
     if (clock.nowMs() >= this.#repairedMs + REPAIR_MS) {
@@ -58,34 +60,36 @@ export class Watchdog {
     }
     // The operator may have raised the app's role again, so that the repair has created an access Secret.
     const objects = [...new Set([...state.objects, ...this.#placed.map(({ path }) => path)])];
-    const trouble = state.unmigrated ?? this.#damage ?? (await this.#findTrouble(state));
-    return { objects, volumes: [...volumes], trouble, incident: await this.#findIncident(state, trouble) };
+    const diagnosis = state.unmigrated ?? this.#damage ?? (await this.#diagnosePods(state));
+    const unhealthy: Condition | null = diagnosis && { ...diagnosis, type: "Unhealthy" };
+    const failure = await this.#findNewFailure(state, diagnosis);
+    const set = [unhealthy, failure].filter((condition) => condition !== null);
+    return { objects, volumes: [...volumes], clear: ["Unhealthy"], set };
   }
 
   /**
-   * A crash is recorded as soon as it is seen, even if it is too young or too excusable to be trouble, because its pod may be gone by the
-   * next check. A crash loop is one incident.
+   * Resolves with the next `LastFailure`, or with null if the present one stays. A crash is recorded as soon as it is seen, even if it is too
+   * young or too excusable to make the app unhealthy, because its pod may be gone by the next check. A crash loop is one failure.
    */
-  async #findIncident(state: AppState, trouble: Trouble | null): Promise<AppState["incident"]> {
+  async #findNewFailure(state: AppState, diagnosis: Diagnosis | null): Promise<Condition | null> {
     const { clock, cluster } = this.#options;
-    const { incident } = state;
+    const found = diagnosis ?? this.#crash;
+    if (found === null) return null;
+    const last = findCondition(state, "LastFailure");
     const release = state.good?.release.number ?? 0;
-    const nowMs = clock.wallMs();
-    const found = trouble ?? this.#crash;
-    if (found === null) return incident;
-    const isKnown = incident?.release === release && incident.reason === found.reason;
-    const isGoingOn = trouble !== null && trouble.reason === state.trouble?.reason;
-    const atMs = Date.parse(this.#crash?.end?.finishedAt ?? "") + EXIT_MS || nowMs;
-    if (isGoingOn || (isKnown && atMs < incident.atMs + CRASH_MS)) return incident;
+    const isKnown = last?.release === release && last.reason === found.reason;
+    const isGoingOn = diagnosis !== null && diagnosis.reason === findCondition(state, "Unhealthy")?.reason;
+    const atMs = Date.parse(this.#crash?.end?.finishedAt ?? "") + EXIT_MS || clock.wallMs();
+    if (isGoingOn || (isKnown && atMs < last.atMs + CRASH_MS)) return null;
     const evidence = "object" in found ? await collectEvidence(cluster.client, found) : found.evidence;
-    return { release, atMs, reason: found.reason, ...(evidence && { evidence }) };
+    return { type: "LastFailure", release, atMs, reason: found.reason, ...(evidence && { evidence }) };
   }
 
   /** Adds the claims that have a volume to `volumes`. Resolves with what it could not repair. */
-  async #repair(volumes: Set<string>): Promise<Trouble | null> {
+  async #repair(volumes: Set<string>): Promise<Diagnosis | null> {
     const { entry, cluster, objects } = this.#options;
     const all = withAccessSecrets(objects, entry);
-    const troubles: Trouble[] = [];
+    const unrepaired: Diagnosis[] = [];
     const repair = async (some: readonly Placed[]): Promise<void> => {
       for (const placed of some.filter(({ object }) => !isTask(object))) {
         const { path, object } = placed;
@@ -96,14 +100,14 @@ export class Watchdog {
         // A token may be revoked without a change to its Secret.
         const isUnchanged =
           present?.metadata.resourceVersion === (this.#versions.get(path) ?? "") && !isAccessSecret(path);
-        if (loss !== null) troubles.push({ reason: loss });
+        if (loss !== null) unrepaired.push({ reason: loss });
         else if (!isUnchanged)
           await cluster.apply(placed).then(
             ({ metadata }) => this.#versions.set(path, metadata.resourceVersion),
             (error: unknown) => {
               if (present !== null) return;
               const reason = `${object.kind} ${object.metadata.name} is gone, and cannot be created again`;
-              troubles.push({ reason, evidence: `Message:\n  ${messageOf(error)}` });
+              unrepaired.push({ reason, evidence: `Message:\n  ${messageOf(error)}` });
             },
           );
       }
@@ -112,11 +116,12 @@ export class Watchdog {
     await repair(await cluster.place(all.filter(isFoundation)));
     this.#placed = lastingOf(await cluster.place(all.filter((object) => !isFoundation(object))));
     await repair(this.#placed);
-    return troubles[0] ?? null;
+    return unrepaired[0] ?? null;
   }
 
-  async #findTrouble({ readyMs, trouble }: AppState): Promise<Trouble | null> {
+  async #diagnosePods(state: AppState): Promise<Diagnosis | null> {
     const { cluster, clock, isBoxDown, disturbedMs } = this.#options;
+    const { readyMs } = state;
     const nowMs = clock.wallMs();
     const sinceMs = Math.max(readyMs, disturbedMs() + DISTURBANCE_MS.after);
     const isRecent = (ms: number) =>
@@ -149,11 +154,12 @@ export class Watchdog {
     const stranded = isBoxDown() ? faults.find(({ needsBox }) => needsBox) : undefined;
     const fault = stranded ?? faults.find(({ is }) => is !== "unready") ?? unready;
     if (fault === undefined) return null;
+    const previous = findCondition(state, "Unhealthy");
     // A container in a crash loop is also unready for a moment after each crash.
-    if (fault.is === "unready" && !isOverdue) return trouble;
+    if (fault.is === "unready" && !isOverdue) return previous ?? null;
     const isExcused = fault === stranded || (fault.is === "unready" && isBoxDown());
     const evidence =
-      trouble?.reason === fault.reason ? trouble.evidence : await collectEvidence(cluster.client, fault);
+      previous?.reason === fault.reason ? previous.evidence : await collectEvidence(cluster.client, fault);
     return { reason: fault.reason, ...(evidence && { evidence }), ...(isExcused && { isExcused }) };
   }
 }

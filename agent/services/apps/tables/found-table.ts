@@ -1,7 +1,7 @@
 import { type SqlService, selectRows } from "../../../core/datastore/sql-service.ts";
 import { GUARD_PREFIX } from "../../../core/store/data/published.ts";
 import { asciiLowerCase, quoteText } from "../../../core/store/sql/sql-tokens.ts";
-import { TIMEOUT_MS } from "../site/app-state.ts";
+import { TIMEOUT_MS } from "../site/app-record.ts";
 
 /** What a site's database has under a table's name. Names of columns are in lower case. */
 export interface FoundTable {

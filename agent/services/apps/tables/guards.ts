@@ -3,7 +3,7 @@ import { GUARD_PREFIX, readOnlyMessage } from "../../../core/store/data/publishe
 import type { SqlStatement } from "../../../core/store/data/types.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { List } from "../../../protocol/apps/release.ts";
-import { TIMEOUT_MS } from "../site/app-state.ts";
+import { TIMEOUT_MS } from "../site/app-record.ts";
 import { internal } from "./internal-sql.ts";
 
 /**

@@ -2,7 +2,7 @@ import { type SqlService, selectRows } from "../../../core/datastore/sql-service
 import { GUARD_PREFIX } from "../../../core/store/data/published.ts";
 import { asciiLowerCase, quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
-import { TIMEOUT_MS } from "../site/app-state.ts";
+import { TIMEOUT_MS } from "../site/app-record.ts";
 import { internal, type Step } from "./internal-sql.ts";
 
 /**

@@ -8,7 +8,9 @@ import { type Place, ruleMatches } from "../../../protocol/documents/desired-sta
 import type { WebOptions } from "../../../protocol/link/web.ts";
 import { Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { ArtifactCache, type CacheOptions } from "../../update/artifact-cache.ts";
-import { changeState, isSameRevision, type Revision, type SiteApp } from "../site/app-state.ts";
+import type { Revision } from "../site/app-record.ts";
+import { changeState, isSameRevision, needsInstalling, type SiteApp } from "../site/app-state.ts";
+import { findCondition } from "../site/conditions.ts";
 import { locate } from "../site/downloads.ts";
 import { ErrorRecorder } from "../site/error-recorder.ts";
 import { areInEffect, type WantedTable } from "./guards.ts";
@@ -62,7 +64,7 @@ export class TableController {
       const input = [
         entry,
         wanted,
-        state.failure?.revision,
+        findCondition(state, "Stalled")?.revision,
         [wanted, state.good].map((each) => this.#hasArrived(each)),
       ];
       this.#reconciler.ensure(
@@ -78,7 +80,7 @@ export class TableController {
   async #reconcileApp(app: SiteApp): Promise<void> {
     const { name, wanted, state } = app;
     if (wanted === null) return state.good || state.begun ? this.#remove(app) : undefined;
-    const isNew = ![state.good, state.failure?.revision].some((each) => isSameRevision(each, wanted));
+    const isNew = needsInstalling(state, wanted);
     let isOver = false;
     try {
       isOver = isNew && (await this.#errorRecorder.install(name, wanted, () => this.#install(app, wanted)));
@@ -95,15 +97,14 @@ export class TableController {
     const foreign = tables.find(({ name }) => !app.entry.tables?.includes(name.toLowerCase()));
     if (foreign)
       throw new TrivetError("value-missing", `the list of apps does not let it publish ${foreign.name}`);
-    await changeState(objects, app.name, () => ({ wait: null, begun: { revision, hooks: 0 } }));
+    await changeState(objects, app.name, () => ({ begun: { revision, hooks: 0 }, clear: ["Waiting"] }));
     // A person who asks for another attempt may suspect that the tables are not what their guards say.
     await this.#applyTables(app, ownedBy(app, tables), revision.attempt !== app.state.good?.attempt);
     await changeState(objects, app.name, () => ({
       good: revision,
       readyMs: clock.wallMs(),
       begun: null,
-      trouble: null,
-      failure: null,
+      clear: ["Unhealthy", "Stalled"],
     }));
     return true;
   }
@@ -115,7 +116,7 @@ export class TableController {
     const released = this.#tablesOf(good);
     const tables = released && ownedBy(app, released);
     // Without a need, the good revision's rows must not replace what has been loaded of the next one.
-    const isSuspect = next === null && (state.begun || state.trouble);
+    const isSuspect = next === null && (state.begun || findCondition(state, "Unhealthy"));
     if (tables === null || (!isSuspect && (await areInEffect(sql, tables)))) return;
     // The mirrored state may be stale, and the tables may then have a later revision already.
     const fresh = await changeState(objects, name, () => ({}));
@@ -128,11 +129,12 @@ export class TableController {
     try {
       await this.#applyTables(app, tables);
     } catch (error) {
-      const trouble = { reason: messageOf(error).slice(0, REASON_LENGTH_MAX) };
-      if (isTrivetError(error, "release-failed")) await changeState(objects, name, () => ({ trouble }));
+      const reason = messageOf(error).slice(0, REASON_LENGTH_MAX);
+      if (isTrivetError(error, "release-failed"))
+        await changeState(objects, name, () => ({ set: [{ type: "Unhealthy", reason }] }));
       throw error;
     }
-    await changeState(objects, name, () => ({ begun: null, trouble: null }));
+    await changeState(objects, name, () => ({ begun: null, clear: ["Unhealthy"] }));
   }
 
   async #remove(app: SiteApp): Promise<void> {
@@ -140,10 +142,7 @@ export class TableController {
     await changeState(this.#options.objects, app.name, () => ({
       good: null,
       begun: null,
-      trouble: null,
-      failure: null,
-      incident: null,
-      wait: null,
+      clear: ["Unhealthy", "Stalled", "Waiting", "LastFailure"],
     }));
   }
 
