@@ -522,11 +522,8 @@ t.test("prepareRollout() gives the pilots the new document, and the other sites 
   const [first] = prepareRollout({ before, after, ...options }).steps;
   const { content } = openDocument(Buffer.from(first?.document ?? "", "base64"), [publicKey]);
   const wantedOf = (fleet: FleetDocument, site: string) => {
-    const { settings, programs: apps } = desiredState(
-      { fleet, site: null },
-      { fleet: "shop", site, node: null },
-    );
-    return { apps, settings: [...settings].map(([name, { value }]) => [name, value]) };
+    const { settings, programs } = desiredState({ fleet, site: null }, { fleet: "shop", site, node: null });
+    return { programs, settings: [...settings].map(([name, { value }]) => [name, value]) };
   };
   for (const site of ["0001", "0002"]) t.strictSame(wantedOf(content, site), wantedOf(after, site), site);
   t.strictSame(wantedOf(content, "0003"), wantedOf(before, "0003"));

@@ -203,8 +203,8 @@ t.test("desiredState() applies the fleet's rules to its base document, then the 
     apps: { till: { receipt: { logo: null } } },
   };
   const documents: SiteDocuments = { fleet: { ...SHOP, rules }, site };
-  const { settings, programs: apps } = desiredState(documents, HOME);
-  t.strictSame(apps, { till: { currency: "SEK", receipt: { width: 32 } } });
+  const { settings, programs } = desiredState(documents, HOME);
+  t.strictSame(programs, { till: { currency: "SEK", receipt: { width: 32 } } });
   t.strictSame([...settings], [["backup-keep", { value: 9, origin: "fleet rule" }]]);
   const onTill = desiredState(documents, { ...HOME, node: "till-2" }).settings;
   t.strictSame(onTill.get("voter"), { value: "never", origin: "fleet rule" });

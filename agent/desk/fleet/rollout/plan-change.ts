@@ -65,14 +65,14 @@ function nodesIn(document: FleetDocument | null): readonly string[] {
 
 /** Returns the values that apply at `place`, as a flat map with keys such as `settings/log-level`. */
 function flatten(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
-  const { settings, programs: apps, software, send, tokens } = desiredState(documents, place);
+  const { settings, programs, software, send, tokens } = desiredState(documents, place);
   const members = { broker: desiredBroker(documents), labels: documents.site?.labels, send };
   return new Map([
     ...Object.entries(members).flatMap(([member, values]) =>
       Object.entries(values ?? {}).map(([name, value]) => [`${member}/${name}`, value] as const),
     ),
     ...[...settings].map(([name, { value }]) => [`settings/${name}`, value] as const),
-    ...Object.entries(apps).map(([name, value]) => [`apps/${name}`, value] as const),
+    ...Object.entries(programs).map(([name, value]) => [`apps/${name}`, value] as const),
     ...[...tokens].map(
       ([name, { hash, role, topics, share }]) =>
         [`tokens/${name}`, `${role} ${topics}${share ? ` ${share} %` : ""} (${hash.slice(-8)})`] as const,
