@@ -7,7 +7,7 @@ import { signAppReport } from "../../agent/protocol/apps/app-report.ts";
 import { parseCatalog } from "../../agent/protocol/apps/catalog.ts";
 import { parseEnrolment } from "../../agent/protocol/documents/enrolment.ts";
 import { inParts } from "../../agent/protocol/link/broker-stream.ts";
-import { Uplink } from "../../agent/services/fleet/uplink.ts";
+import { Uplink } from "../../agent/services/fleet/link/uplink.ts";
 import { Office } from "../harness/fleet/desk.ts";
 import { testScope } from "../harness/test-scope.ts";
 import { until } from "../harness/until.ts";

@@ -10,7 +10,7 @@ import { signJson } from "../../agent/protocol/keys/signature.ts";
 import type { FleetReport } from "../../agent/protocol/reports/report-format.ts";
 import { FleetBroker } from "../../agent/server/fleet/fleet-broker.ts";
 import type { Fleet } from "../../agent/server/fleet/fleet-file.ts";
-import { Uplink } from "../../agent/services/fleet/uplink.ts";
+import { Uplink } from "../../agent/services/fleet/link/uplink.ts";
 import { SAMPLE_REPORT } from "../harness/fleet/sample-report.ts";
 import { freePorts } from "../harness/free-ports.ts";
 import { Mosquitto } from "../harness/mosquitto.ts";

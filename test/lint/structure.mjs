@@ -199,6 +199,18 @@ const FOLDERS = {
     packages: ["node:*", "js-yaml", "modern-tar", "modern-tar/fs", "valibot"],
   },
   "services/fleet": {
+    layers: [
+      "store/fleet-objects.ts",
+      "programs/program-files.ts",
+      "store",
+      "apps-link.ts",
+      "fleet-report.ts",
+      "data",
+      "link",
+      "programs",
+      "access",
+      ".",
+    ],
     folders: [
       "protocol",
       ...[
@@ -356,7 +368,7 @@ const WITHOUT_RETRY = {
   "platform/async/retry.ts": "it is the implementation",
   "services/failover/failover.ts": "one loop renews on schedule, retries, and can be woken",
   "privileged/installer/installer.ts": "its loop runs the steps, and pauses only before repeating one",
-  "services/fleet/data-sender.ts": "a receipt or a reconnect ends its pause",
+  "services/fleet/data/data-sender.ts": "a receipt or a reconnect ends its pause",
   "core/datastore/client/change-feed.ts": "its loop waits for changes, and pauses only after a failed read",
   "core/datastore/client/remote-datastore.ts": "it pauses only after every node has failed",
   "core/replica/snapshot/snapshot-manager.ts":

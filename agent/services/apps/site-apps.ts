@@ -36,7 +36,7 @@ import { Login } from "../../protocol/link/web.ts";
 import { changeProblem } from "../../protocol/reports/change-problems.ts";
 import { hashDocument } from "../../protocol/reports/report-format.ts";
 import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../fleet/apps-link.ts";
-import { CATALOG, FLEET_OBJECTS } from "../fleet/fleet-objects.ts";
+import { CATALOG, FLEET_OBJECTS } from "../fleet/store/fleet-objects.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import { AppController } from "./site/app-controller.ts";
 import { APP_KIND, TIMEOUT_MS } from "./site/app-record.ts";

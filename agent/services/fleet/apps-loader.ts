@@ -1,10 +1,10 @@
 import type { Scope } from "../../platform/async/scope.ts";
-import { documentContents } from "./admission.ts";
 import type { AppMessage, AppsLink } from "./apps-link.ts";
-import { CATALOG } from "./fleet-objects.ts";
 import type { SiteHealth } from "./fleet-report.ts";
-import type { FleetStore } from "./fleet-store.ts";
-import type { SiteLink } from "./site-link.ts";
+import type { SiteLink } from "./link/site-link.ts";
+import { documentContents } from "./store/admission.ts";
+import { CATALOG } from "./store/fleet-objects.ts";
+import type { FleetStore } from "./store/fleet-store.ts";
 
 export interface AppsLoaderOptions {
   readonly scope: Scope;

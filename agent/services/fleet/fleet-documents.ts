@@ -12,12 +12,12 @@ import { type DeviceToken, openSealedValues } from "../../protocol/documents/fle
 import { findSigners } from "../../protocol/keys/signature.ts";
 import { changeProblem } from "../../protocol/reports/change-problems.ts";
 import type { SoftwareReport } from "../../protocol/reports/report-format.ts";
-import { type Admission, documentContents, parseStoredFleet, type StoredFleet } from "./admission.ts";
 import type { AppsLoader } from "./apps-loader.ts";
-import { ENROLMENT } from "./fleet-objects.ts";
-import type { FleetStore } from "./fleet-store.ts";
-import type { ProgramConfiguration } from "./program-configuration.ts";
-import { IDLE_MS } from "./site-link.ts";
+import { IDLE_MS } from "./link/site-link.ts";
+import type { ProgramConfiguration } from "./programs/program-configuration.ts";
+import { type Admission, documentContents, parseStoredFleet, type StoredFleet } from "./store/admission.ts";
+import { ENROLMENT } from "./store/fleet-objects.ts";
+import type { FleetStore } from "./store/fleet-store.ts";
 
 const RESTART = "takes effect when the agent restarts";
 

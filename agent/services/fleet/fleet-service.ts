@@ -12,9 +12,9 @@ import { ENROLMENT_BYTES_MAX } from "../../protocol/documents/limits.ts";
 import type { FleetReport } from "../../protocol/reports/report-format.ts";
 import type { RevokedPerson } from "../../protocol/tunnel/grant.ts";
 import type { AppsLink } from "./apps-link.ts";
-import { ENROLMENT, FLEET_OBJECTS, PROGRAM_CONFIG_KIND } from "./fleet-objects.ts";
 import type { NodeFleetStatus, SiteView } from "./fleet-report.ts";
 import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
+import { ENROLMENT, FLEET_OBJECTS, PROGRAM_CONFIG_KIND } from "./store/fleet-objects.ts";
 
 /** The site's report, and whether any of its nodes is connected to the broker. */
 export type FleetStatus = FleetReport & { readonly isLinked: boolean };

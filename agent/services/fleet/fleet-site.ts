@@ -4,21 +4,21 @@ import { invariant } from "../../platform/invariant.ts";
 import type { Enrolment } from "../../protocol/documents/enrolment.ts";
 import type { FleetReport } from "../../protocol/reports/report-format.ts";
 import type { RevokedPerson } from "../../protocol/tunnel/grant.ts";
-import type { Admission, StoredFleet } from "./admission.ts";
+import { Revocations, type RevocationsOptions } from "./access/revocations.ts";
+import { RevokedAccess, type RevokedAccessOptions } from "./access/revoked-access.ts";
+import { TheftRecovery, type TheftRecoveryOptions } from "./access/theft-recovery.ts";
+import { type TunnelOptions, TunnelServer } from "./access/tunnel-server.ts";
 import type { AppMessage, AppsLink } from "./apps-link.ts";
 import { AppsLoader, type AppsLoaderOptions } from "./apps-loader.ts";
 import { FleetDocuments, type FleetDocumentsOptions } from "./fleet-documents.ts";
 import { assessSiteHealth, type SiteHealth, type SiteView } from "./fleet-report.ts";
-import { FleetStore } from "./fleet-store.ts";
-import { ProgramConfiguration, type ProgramConfigurationOptions } from "./program-configuration.ts";
-import { decryptProgramConfig } from "./program-files.ts";
-import { Revocations, type RevocationsOptions } from "./revocations.ts";
-import { RevokedAccess, type RevokedAccessOptions } from "./revoked-access.ts";
+import { type LinkOptions, SiteLink } from "./link/site-link.ts";
+import { ProgramConfiguration, type ProgramConfigurationOptions } from "./programs/program-configuration.ts";
+import { decryptProgramConfig } from "./programs/program-files.ts";
 import { SiteEnrolment, type SiteEnrolmentOptions } from "./site-enrolment.ts";
-import { type LinkOptions, SiteLink } from "./site-link.ts";
 import { SiteReporter, type SiteReporterOptions } from "./site-reporter.ts";
-import { TheftRecovery, type TheftRecoveryOptions } from "./theft-recovery.ts";
-import { type TunnelOptions, TunnelServer } from "./tunnel-server.ts";
+import type { Admission, StoredFleet } from "./store/admission.ts";
+import { FleetStore } from "./store/fleet-store.ts";
 
 export type FleetSiteOptions = LinkOptions &
   TunnelOptions &

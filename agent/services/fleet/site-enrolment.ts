@@ -4,9 +4,9 @@ import { pause } from "../../platform/clock.ts";
 import { randomHex } from "../../platform/random.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { parseEnrolment } from "../../protocol/documents/enrolment.ts";
-import { ENROLMENT } from "./fleet-objects.ts";
 import type { SiteHealth } from "./fleet-report.ts";
-import type { FleetStore } from "./fleet-store.ts";
+import { ENROLMENT } from "./store/fleet-objects.ts";
+import type { FleetStore } from "./store/fleet-store.ts";
 
 const JOIN_ID_BYTES = 8;
 /** How long `join` waits for the broker, and how often it checks. */

@@ -6,15 +6,15 @@ import type { Context } from "../../platform/async/context.ts";
 import { ARCHITECTURE } from "../../protocol/artifacts/artifact-policy.ts";
 import { idOfKey } from "../../protocol/keys/signature.ts";
 import type { FleetReport } from "../../protocol/reports/report-format.ts";
+import type { Revocations } from "./access/revocations.ts";
+import type { TheftRecovery } from "./access/theft-recovery.ts";
 import type { AppsLoader } from "./apps-loader.ts";
 import type { FleetDocuments, FleetDocumentsOptions } from "./fleet-documents.ts";
 import { buildReport, findFleetProblems, type NodeFleetStatus, type SiteHealth } from "./fleet-report.ts";
-import type { FleetStore } from "./fleet-store.ts";
+import { findNextBroker, type SiteLink } from "./link/site-link.ts";
 import { OwnTables } from "./own-tables.ts";
-import type { ProgramConfiguration } from "./program-configuration.ts";
-import type { Revocations } from "./revocations.ts";
-import { findNextBroker, type SiteLink } from "./site-link.ts";
-import type { TheftRecovery } from "./theft-recovery.ts";
+import type { ProgramConfiguration } from "./programs/program-configuration.ts";
+import type { FleetStore } from "./store/fleet-store.ts";
 
 export interface SiteReporterOptions
   extends Pick<Context, "scope" | "clock">,

@@ -11,7 +11,7 @@ import { openPostgres } from "../../../agent/server/database/postgres.ts";
 import type { Answer } from "../../../agent/server/database/rows/doubles.ts";
 import { problemOf, SiteStream } from "../../../agent/server/database/site-stream.ts";
 import { openSqliteFile } from "../../../agent/server/database/sqlite-file.ts";
-import { ValueReader } from "../../../agent/services/fleet/value-reader.ts";
+import { ValueReader } from "../../../agent/services/fleet/data/value-reader.ts";
 import { Postgres } from "../postgres.ts";
 import { load } from "../store/load-database.ts";
 import { batchOf, commandEntry, StoreNode, sqlWrite, timeOf } from "../store/store-node.ts";

@@ -6,7 +6,7 @@ import { type FleetDocument, signDocument } from "../../../agent/protocol/docume
 import { parseSigningKey } from "../../../agent/protocol/keys/signature.ts";
 import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { changeProblem } from "../../../agent/protocol/reports/change-problems.ts";
-import { admit, parseStoredFleet } from "../../../agent/services/fleet/admission.ts";
+import { admit, parseStoredFleet } from "../../../agent/services/fleet/store/admission.ts";
 import { BASE_VERSION, scriptedFleet } from "../../harness/fleet/scripted-fleet.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";

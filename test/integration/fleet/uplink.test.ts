@@ -16,7 +16,7 @@ import { isClockSynchronized } from "../../../agent/platform/process/clock-sync.
 import type { Enrolment } from "../../../agent/protocol/documents/enrolment.ts";
 import type { BrokerAccess } from "../../../agent/protocol/link/broker-stream.ts";
 import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
-import { Uplink } from "../../../agent/services/fleet/uplink.ts";
+import { Uplink } from "../../../agent/services/fleet/link/uplink.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { Mosquitto } from "../../harness/mosquitto.ts";
 import { needPrograms } from "../../harness/programs.ts";

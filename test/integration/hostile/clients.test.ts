@@ -15,7 +15,7 @@ import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { openUrl } from "../../../agent/protocol/link/web.ts";
 import { FleetBroker } from "../../../agent/server/fleet/fleet-broker.ts";
 import type { Fleet } from "../../../agent/server/fleet/fleet-file.ts";
-import { Uplink } from "../../../agent/services/fleet/uplink.ts";
+import { Uplink } from "../../../agent/services/fleet/link/uplink.ts";
 import {
   type Attack,
   CONNACK,

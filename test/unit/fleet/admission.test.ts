@@ -14,7 +14,7 @@ import {
   type Documents,
   parseStoredFleet,
   type StoredFleet,
-} from "../../../agent/services/fleet/admission.ts";
+} from "../../../agent/services/fleet/store/admission.ts";
 
 const toPem = (key: KeyObject): string => String(key.export({ type: "spki", format: "pem" }));
 const [old, next, stranger] = [1, 2, 3].map(() => generateKeyPairSync("ed25519")) as [

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { DuplicateClusterDetector } from "../../../agent/services/fleet/duplicate-cluster-detector.ts";
+import { DuplicateClusterDetector } from "../../../agent/services/fleet/link/duplicate-cluster-detector.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
 const box = (id: string, agent: string | null) => ({ id, name: `till-${id}`, isVoter: true, agent });

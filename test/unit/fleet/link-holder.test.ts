@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { LinkHolder } from "../../../agent/services/fleet/site-link.ts";
+import { LinkHolder } from "../../../agent/services/fleet/link/site-link.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
 const MINUTE_MS = 60_000;

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { PartitionedBoxes } from "../../../agent/services/fleet/partitioned-boxes.ts";
+import { PartitionedBoxes } from "../../../agent/services/fleet/link/partitioned-boxes.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 
 t.test(

@@ -7,7 +7,7 @@ import {
   programConfigTexts,
   storeProgramConfigs,
   writeProgramFiles,
-} from "../../../agent/services/fleet/program-files.ts";
+} from "../../../agent/services/fleet/programs/program-files.ts";
 
 const enrolment = {
   fleet: "shop",

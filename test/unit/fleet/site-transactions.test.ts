@@ -4,7 +4,7 @@ import { MESSAGE_BODY } from "../../../agent/core/store/data/stream.ts";
 import { publicKeyOf } from "../../../agent/platform/crypto/identity-key.ts";
 import { FORMAT } from "../../../agent/platform/encoding/format.ts";
 import { openBatch, sealBatch } from "../../../agent/protocol/link/private-message.ts";
-import { gather } from "../../../agent/services/fleet/gather-batch.ts";
+import { gather } from "../../../agent/services/fleet/data/gather-batch.ts";
 import { batchOf, commandEntry, type StoreNode, sqlWrite, timeOf } from "../../harness/store/store-node.ts";
 import { capturing } from "../../harness/store/stream-node.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";

@@ -16,8 +16,13 @@ import {
 } from "../../../agent/protocol/tunnel/frames.ts";
 import { type Grant, signGrant } from "../../../agent/protocol/tunnel/grant.ts";
 import { ReliableStream, type Segment } from "../../../agent/protocol/tunnel/reliable-stream.ts";
-import { GRANTS_MAX, Revocations } from "../../../agent/services/fleet/revocations.ts";
-import { IDLE_MS, OPENINGS, TUNNELS_MAX, TunnelServer } from "../../../agent/services/fleet/tunnel-server.ts";
+import { GRANTS_MAX, Revocations } from "../../../agent/services/fleet/access/revocations.ts";
+import {
+  IDLE_MS,
+  OPENINGS,
+  TUNNELS_MAX,
+  TunnelServer,
+} from "../../../agent/services/fleet/access/tunnel-server.ts";
 import { isStale, stampedGroups } from "../../../agent/services/kubernetes/kubeconfig-stamp.ts";
 import { fc } from "../../harness/fast-check.ts";
 import { withoutRemoteAccess } from "../../harness/fleet/no-remote-access.ts";

@@ -1,16 +1,16 @@
 import { isUtf8 } from "node:buffer";
 import { hash } from "node:crypto";
-import { type SqlService, selectRows } from "../../core/datastore/sql-service.ts";
-import type { RowValue } from "../../core/store/data/row-change.ts";
-import { quoteName } from "../../core/store/sql/sql-tokens.ts";
-import { parseJson } from "../../platform/encoding/parse-json.ts";
-import { isTrivetError } from "../../platform/trivet-error.ts";
+import { type SqlService, selectRows } from "../../../core/datastore/sql-service.ts";
+import type { RowValue } from "../../../core/store/data/row-change.ts";
+import { quoteName } from "../../../core/store/sql/sql-tokens.ts";
+import { parseJson } from "../../../platform/encoding/parse-json.ts";
+import { isTrivetError } from "../../../platform/trivet-error.ts";
 import {
   PART_BYTES,
   type ValuePart,
   type ValuePlace,
   type ValueRequest,
-} from "../../protocol/link/private-message.ts";
+} from "../../../protocol/link/private-message.ts";
 
 /** The parts of one batch have less than this plus one more part, so that they fit into a packet even if they do not compress. */
 const BATCH_BYTES = 2 * PART_BYTES;

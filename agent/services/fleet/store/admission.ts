@@ -1,8 +1,8 @@
 import { createHash, type KeyObject } from "node:crypto";
-import type { JsonObject } from "../../platform/encoding/codec.ts";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { desiredState, type SiteDocuments } from "../../protocol/documents/desired-state.ts";
-import { type Enrolment, parseEnrolment } from "../../protocol/documents/enrolment.ts";
+import type { JsonObject } from "../../../platform/encoding/codec.ts";
+import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import { desiredState, type SiteDocuments } from "../../../protocol/documents/desired-state.ts";
+import { type Enrolment, parseEnrolment } from "../../../protocol/documents/enrolment.ts";
 import {
   type CheckedDocument,
   checkDocument,
@@ -13,17 +13,17 @@ import {
   openSealedValues,
   refused,
   type SendConfig,
-} from "../../protocol/documents/fleet-document.ts";
-import { formatVersion } from "../../protocol/documents/format-version.ts";
+} from "../../../protocol/documents/fleet-document.ts";
+import { formatVersion } from "../../../protocol/documents/format-version.ts";
 import {
   findSigners,
   idOfKey,
   parseSignedJson,
   parseTrustedKey,
   type SignedJson,
-} from "../../protocol/keys/signature.ts";
-import { followSuccessions } from "../../protocol/keys/succession.ts";
-import { programConfigTexts } from "./program-files.ts";
+} from "../../../protocol/keys/signature.ts";
+import { followSuccessions } from "../../../protocol/keys/succession.ts";
+import { programConfigTexts } from "../programs/program-files.ts";
 
 /** The fleet's document is processed first, since it may introduce the keys that sign the site's document. */
 const NAMES: readonly DocumentName[] = ["fleet", "site"];

@@ -1,26 +1,32 @@
 import { createPublicKey } from "node:crypto";
-import type { StreamService } from "../../core/datastore/stream-service.ts";
-import { createProblem, needsAttention, type Problem } from "../../core/status/problems.ts";
-import type { Context } from "../../platform/async/context.ts";
-import type { Scope, Task, Timeout } from "../../platform/async/scope.ts";
-import { isTrivetError } from "../../platform/trivet-error.ts";
-import { desiredBroker, desiredState } from "../../protocol/documents/desired-state.ts";
-import { type Enrolment, parseEnrolment } from "../../protocol/documents/enrolment.ts";
-import { type DocumentName, TOO_LARGE } from "../../protocol/documents/fleet-document.ts";
-import { signJson } from "../../protocol/keys/signature.ts";
-import { changeProblem } from "../../protocol/reports/change-problems.ts";
+import type { StreamService } from "../../../core/datastore/stream-service.ts";
+import { createProblem, needsAttention, type Problem } from "../../../core/status/problems.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Scope, Task, Timeout } from "../../../platform/async/scope.ts";
+import { isTrivetError } from "../../../platform/trivet-error.ts";
+import { desiredBroker, desiredState } from "../../../protocol/documents/desired-state.ts";
+import { type Enrolment, parseEnrolment } from "../../../protocol/documents/enrolment.ts";
+import { type DocumentName, TOO_LARGE } from "../../../protocol/documents/fleet-document.ts";
+import { signJson } from "../../../protocol/keys/signature.ts";
+import { changeProblem } from "../../../protocol/reports/change-problems.ts";
 import {
   BOXES_MAX,
   type FleetReport,
   hashDocument,
   openReport,
   shortId,
-} from "../../protocol/reports/report-format.ts";
-import { type Admission, admit, type Documents, documentContents, type StoredFleet } from "./admission.ts";
-import type { AppMessage, AppsLink } from "./apps-link.ts";
-import { DataSender } from "./data-sender.ts";
+} from "../../../protocol/reports/report-format.ts";
+import type { AppMessage, AppsLink } from "../apps-link.ts";
+import { DataSender } from "../data/data-sender.ts";
+import type { AccessStatus, NodeFleetStatus, SiteHealth } from "../fleet-report.ts";
+import {
+  type Admission,
+  admit,
+  type Documents,
+  documentContents,
+  type StoredFleet,
+} from "../store/admission.ts";
 import { DuplicateClusterDetector } from "./duplicate-cluster-detector.ts";
-import type { AccessStatus, NodeFleetStatus, SiteHealth } from "./fleet-report.ts";
 import { PartitionedBoxes } from "./partitioned-boxes.ts";
 import { type QuorumState, Uplink } from "./uplink.ts";
 

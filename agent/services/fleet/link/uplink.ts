@@ -1,24 +1,24 @@
 import type { Duplex } from "node:stream";
-import { BrokerClient } from "../../core/bus/broker-client.ts";
-import { FLEET_KEEPALIVE_S } from "../../core/config/settings.ts";
-import type { Context } from "../../platform/async/context.ts";
-import { Backoff } from "../../platform/async/retry.ts";
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
-import { TokenBucket } from "../../platform/limits/token-bucket.ts";
-import { messageOf } from "../../platform/trivet-error.ts";
-import type { Enrolment } from "../../protocol/documents/enrolment.ts";
-import { DOCUMENT_BYTES_MAX } from "../../protocol/documents/fleet-document.ts";
+import { BrokerClient } from "../../../core/bus/broker-client.ts";
+import { FLEET_KEEPALIVE_S } from "../../../core/config/settings.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import { Backoff } from "../../../platform/async/retry.ts";
+import type { Scope, Timeout } from "../../../platform/async/scope.ts";
+import type { Clock } from "../../../platform/clock.ts";
+import { TokenBucket } from "../../../platform/limits/token-bucket.ts";
+import { messageOf } from "../../../platform/trivet-error.ts";
+import type { Enrolment } from "../../../protocol/documents/enrolment.ts";
+import { DOCUMENT_BYTES_MAX } from "../../../protocol/documents/fleet-document.ts";
 import {
   describeLinkFault,
   HEADER_BYTES,
   inParts,
   prepareBrokerStream,
   TOPICS_PER_PACKET,
-} from "../../protocol/link/broker-stream.ts";
-import { fleetTopics, parseResent, SITE_READS } from "../../protocol/link/topics.ts";
-import type { Documents } from "./admission.ts";
-import type { AppMessage } from "./apps-link.ts";
+} from "../../../protocol/link/broker-stream.ts";
+import { fleetTopics, parseResent, SITE_READS } from "../../../protocol/link/topics.ts";
+import type { AppMessage } from "../apps-link.ts";
+import type { Documents } from "../store/admission.ts";
 
 const CONNECT_TIMEOUT_MS = 30_000;
 /** How long to collect documents after connecting, so that the fleet's and the site's document both arrive before either is applied. */

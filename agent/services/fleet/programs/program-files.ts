@@ -1,11 +1,11 @@
 import { chmod, mkdir, readdir, readFile, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
-import type { ObjectsService } from "../../core/datastore/objects-service.ts";
-import { replaceFileAt } from "../../platform/files/atomic-file.ts";
-import { desiredState, type SiteDocuments } from "../../protocol/documents/desired-state.ts";
-import type { Enrolment } from "../../protocol/documents/enrolment.ts";
-import { openSealedValues, refused } from "../../protocol/documents/fleet-document.ts";
-import { PROGRAM_CONFIG_KIND } from "./fleet-objects.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import { replaceFileAt } from "../../../platform/files/atomic-file.ts";
+import { desiredState, type SiteDocuments } from "../../../protocol/documents/desired-state.ts";
+import type { Enrolment } from "../../../protocol/documents/enrolment.ts";
+import { openSealedValues, refused } from "../../../protocol/documents/fleet-document.ts";
+import { PROGRAM_CONFIG_KIND } from "../store/fleet-objects.ts";
 
 /** The maximum number of configured programs for one site, after merging all documents and rules. */
 const PROGRAMS_MAX = 100;

@@ -1,18 +1,18 @@
 import { once } from "node:events";
 import { connect, type Socket } from "node:net";
-import type { Bus } from "../../core/bus/bus.ts";
-import type { RemoteAccess } from "../../core/config/settings.ts";
-import { findReachable, matchNodes, type NamedNode } from "../../core/membership/find-node.ts";
-import { includesRole, type TokenRole } from "../../core/security/access-tokens.ts";
-import type { Context } from "../../platform/async/context.ts";
-import type { Scope } from "../../platform/async/scope.ts";
-import { Waiters } from "../../platform/async/waiters.ts";
-import { RateLimiter } from "../../platform/limits/rate-limiter.ts";
-import { TokenBucket } from "../../platform/limits/token-bucket.ts";
-import { REJECTED_LOGIN } from "../../platform/logger.ts";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { Enrolment } from "../../protocol/documents/enrolment.ts";
-import { idOfKey } from "../../protocol/keys/signature.ts";
+import type { Bus } from "../../../core/bus/bus.ts";
+import type { RemoteAccess } from "../../../core/config/settings.ts";
+import { findReachable, matchNodes, type NamedNode } from "../../../core/membership/find-node.ts";
+import { includesRole, type TokenRole } from "../../../core/security/access-tokens.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Scope } from "../../../platform/async/scope.ts";
+import { Waiters } from "../../../platform/async/waiters.ts";
+import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
+import { TokenBucket } from "../../../platform/limits/token-bucket.ts";
+import { REJECTED_LOGIN } from "../../../platform/logger.ts";
+import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import type { Enrolment } from "../../../protocol/documents/enrolment.ts";
+import { idOfKey } from "../../../protocol/keys/signature.ts";
 import {
   FRAME,
   type Frame,
@@ -24,9 +24,9 @@ import {
   type TunnelService,
   WELCOME,
   writeMessage,
-} from "../../protocol/tunnel/frames.ts";
-import { type Grant, openGrant } from "../../protocol/tunnel/grant.ts";
-import { CLOSED, ReliableStream, type Segment } from "../../protocol/tunnel/reliable-stream.ts";
+} from "../../../protocol/tunnel/frames.ts";
+import { type Grant, openGrant } from "../../../protocol/tunnel/grant.ts";
+import { CLOSED, ReliableStream, type Segment } from "../../../protocol/tunnel/reliable-stream.ts";
 import type { Revocations } from "./revocations.ts";
 
 /** The kinds of the datagrams that carry frames between the box that holds the uplink and the other boxes. */

@@ -1,6 +1,6 @@
 import { LRUCache } from "lru-cache";
-import type { StreamMessage } from "../../core/datastore/stream-service.ts";
-import { noticeOf, RESTORED_TOPIC } from "../../core/store/data/stream.ts";
+import type { StreamMessage } from "../../../core/datastore/stream-service.ts";
+import { noticeOf, RESTORED_TOPIC } from "../../../core/store/data/stream.ts";
 
 /** A notice is at most one batch ahead of its message, and a batch has fewer than this. */
 const NOTICES_MAX = 10_000;

@@ -1,20 +1,20 @@
 import { readFile } from "node:fs/promises";
-import type { Bus } from "../../core/bus/bus.ts";
-import type { ClusterNodes } from "../../core/membership/controller/cluster-nodes.ts";
-import type { Membership } from "../../core/membership/lifecycle/membership.ts";
-import type { AccessTokens } from "../../core/security/access-tokens.ts";
-import { retireAppTokens } from "../../core/security/stolen-tokens.ts";
-import type { Context } from "../../platform/async/context.ts";
-import { isSignedBy, publicKeyOf, signAs } from "../../platform/crypto/identity-key.ts";
-import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import { type Enrolment, parseEnrolment } from "../../protocol/documents/enrolment.ts";
+import type { Bus } from "../../../core/bus/bus.ts";
+import type { ClusterNodes } from "../../../core/membership/controller/cluster-nodes.ts";
+import type { Membership } from "../../../core/membership/lifecycle/membership.ts";
+import type { AccessTokens } from "../../../core/security/access-tokens.ts";
+import { retireAppTokens } from "../../../core/security/stolen-tokens.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import { isSignedBy, publicKeyOf, signAs } from "../../../platform/crypto/identity-key.ts";
+import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
+import { type Enrolment, parseEnrolment } from "../../../protocol/documents/enrolment.ts";
 import {
   findThefts,
   isStaying,
   openRekeyCommand,
   type Theft,
-} from "../../protocol/documents/rekey-command.ts";
-import { shortId } from "../../protocol/reports/report-format.ts";
+} from "../../../protocol/documents/rekey-command.ts";
+import { shortId } from "../../../protocol/reports/report-format.ts";
 
 const SHARE_CREDENTIALS = "fleet/lend";
 const PROVE = "fleet/prove";

@@ -1,12 +1,13 @@
-import { ObjectMirror } from "../../core/datastore/object-mirror.ts";
-import type { Problem } from "../../core/status/problems.ts";
-import type { Task } from "../../platform/async/scope.ts";
-import { type JsonObject, parseJsonObject } from "../../platform/encoding/codec.ts";
-import { isTrivetError } from "../../platform/trivet-error.ts";
-import { desiredState, type SiteDocuments } from "../../protocol/documents/desired-state.ts";
-import type { Enrolment } from "../../protocol/documents/enrolment.ts";
-import { type Documents, documentContents, parseStoredFleet, type StoredFleet } from "./admission.ts";
-import type { FleetStore, FleetStoreOptions } from "./fleet-store.ts";
+import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
+import type { Problem } from "../../../core/status/problems.ts";
+import type { Task } from "../../../platform/async/scope.ts";
+import { type JsonObject, parseJsonObject } from "../../../platform/encoding/codec.ts";
+import { isTrivetError } from "../../../platform/trivet-error.ts";
+import { desiredState, type SiteDocuments } from "../../../protocol/documents/desired-state.ts";
+import type { Enrolment } from "../../../protocol/documents/enrolment.ts";
+import { IDLE_MS } from "../link/site-link.ts";
+import { type Documents, documentContents, parseStoredFleet, type StoredFleet } from "../store/admission.ts";
+import type { FleetStore, FleetStoreOptions } from "../store/fleet-store.ts";
 import { programConfigTexts, storeProgramConfigs, writeProgramFiles } from "./program-files.ts";
 import {
   findProgramProblems,
@@ -15,7 +16,6 @@ import {
   PROGRAM_HEALTH_OBJECTS,
   type ProgramHealth,
 } from "./program-health.ts";
-import { IDLE_MS } from "./site-link.ts";
 
 /** The name of the object that stores `OutdatedHealth`. The object is written atomically with the documents. */
 const OUTDATED = "outdated-health";

@@ -1,8 +1,8 @@
 import { isUtf8 } from "node:buffer";
-import { describeLoss, type OwnPage, type StreamMessage } from "../../core/datastore/stream-service.ts";
-import { LOST_TOPIC, OUTBOX_TOPIC } from "../../core/store/data/stream.ts";
-import { parseJsonObject } from "../../platform/encoding/codec.ts";
-import { PLAIN_BYTES_MAX, type SentMessage } from "../../protocol/link/private-message.ts";
+import { describeLoss, type OwnPage, type StreamMessage } from "../../../core/datastore/stream-service.ts";
+import { LOST_TOPIC, OUTBOX_TOPIC } from "../../../core/store/data/stream.ts";
+import { parseJsonObject } from "../../../platform/encoding/codec.ts";
+import { PLAIN_BYTES_MAX, type SentMessage } from "../../../protocol/link/private-message.ts";
 
 /** The maximum number of stream pages per batch. The limit lets the position advance even if few messages match the topic filters. */
 const PAGES_MAX = 100;

@@ -1,7 +1,7 @@
-import type { ObjectMirror } from "../../core/datastore/object-mirror.ts";
-import type { Problem } from "../../core/status/problems.ts";
-import { type JsonObject, parseJsonObject } from "../../platform/encoding/codec.ts";
-import { changeProblem } from "../../protocol/reports/change-problems.ts";
+import type { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
+import type { Problem } from "../../../core/status/problems.ts";
+import { type JsonObject, parseJsonObject } from "../../../platform/encoding/codec.ts";
+import { changeProblem } from "../../../protocol/reports/change-problems.ts";
 
 const REASON_LENGTH_MAX = 300;
 const UNCONFIRMED = "the app has not reported its health since its configuration changed";

@@ -1,12 +1,12 @@
-import type { AccessTokens } from "../../core/security/access-tokens.ts";
-import { deleteExpiredAppTokens } from "../../core/security/stolen-tokens.ts";
-import type { Context } from "../../platform/async/context.ts";
-import type { Task } from "../../platform/async/scope.ts";
-import { isTrivetError } from "../../platform/trivet-error.ts";
-import type { Enrolment } from "../../protocol/documents/enrolment.ts";
-import { openRevocations, peopleAt } from "../../protocol/tunnel/grant.ts";
+import type { AccessTokens } from "../../../core/security/access-tokens.ts";
+import { deleteExpiredAppTokens } from "../../../core/security/stolen-tokens.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Task } from "../../../platform/async/scope.ts";
+import { isTrivetError } from "../../../platform/trivet-error.ts";
+import type { Enrolment } from "../../../protocol/documents/enrolment.ts";
+import { openRevocations, peopleAt } from "../../../protocol/tunnel/grant.ts";
+import { IDLE_MS } from "../link/site-link.ts";
 import type { Revocations } from "./revocations.ts";
-import { IDLE_MS } from "./site-link.ts";
 import type { TheftRecoveryOptions } from "./theft-recovery.ts";
 
 export interface RevokedAccessOptions

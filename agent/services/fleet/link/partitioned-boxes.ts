@@ -1,4 +1,4 @@
-import type { Clock } from "../../platform/clock.ts";
+import type { Clock } from "../../../platform/clock.ts";
 import { CONTESTED_MS } from "./uplink.ts";
 
 /** A box that still runs connects again within `CONTESTED_MS`. */

@@ -1,6 +1,6 @@
 import { isDeepStrictEqual } from "node:util";
-import type { SqlService } from "../../core/datastore/sql-service.ts";
-import type { StreamService } from "../../core/datastore/stream-service.ts";
+import type { SqlService } from "../../../core/datastore/sql-service.ts";
+import type { StreamService } from "../../../core/datastore/stream-service.ts";
 import {
   AUDIT_TOPIC,
   HEAD_OFFICE,
@@ -8,19 +8,19 @@ import {
   STREAM_POSITION,
   type StreamPosition,
   type Timeline,
-} from "../../core/store/data/stream.ts";
-import type { Context } from "../../platform/async/context.ts";
-import { Backoff } from "../../platform/async/retry.ts";
-import type { Task } from "../../platform/async/scope.ts";
-import { pause, pauseAtMost } from "../../platform/clock.ts";
-import { list, nullable, struct, text, uint } from "../../platform/encoding/codec.ts";
-import { invariant } from "../../platform/invariant.ts";
-import { RateLimiter } from "../../platform/limits/rate-limiter.ts";
-import { matchesTopic } from "../../platform/text/topic-filter.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { Enrolment } from "../../protocol/documents/enrolment.ts";
-import type { SendConfig } from "../../protocol/documents/fleet-document.ts";
-import { parseKeyLine } from "../../protocol/keys/signature.ts";
+} from "../../../core/store/data/stream.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import { Backoff } from "../../../platform/async/retry.ts";
+import type { Task } from "../../../platform/async/scope.ts";
+import { pause, pauseAtMost } from "../../../platform/clock.ts";
+import { list, nullable, struct, text, uint } from "../../../platform/encoding/codec.ts";
+import { invariant } from "../../../platform/invariant.ts";
+import { RateLimiter } from "../../../platform/limits/rate-limiter.ts";
+import { matchesTopic } from "../../../platform/text/topic-filter.ts";
+import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
+import type { Enrolment } from "../../../protocol/documents/enrolment.ts";
+import type { SendConfig } from "../../../protocol/documents/fleet-document.ts";
+import { parseKeyLine } from "../../../protocol/keys/signature.ts";
 import {
   type Channel,
   openReceipt,
@@ -28,7 +28,7 @@ import {
   sealBatch,
   type ValuePart,
   type ValueRequest,
-} from "../../protocol/link/private-message.ts";
+} from "../../../protocol/link/private-message.ts";
 import { endAt, type Gathered, gather, shrink } from "./gather-batch.ts";
 import { RestoredMessages } from "./restored-messages.ts";
 import { ValueReader } from "./value-reader.ts";

@@ -1,6 +1,6 @@
-import { ObjectMirror } from "../../core/datastore/object-mirror.ts";
-import type { ObjectsService } from "../../core/datastore/objects-service.ts";
-import type { Context } from "../../platform/async/context.ts";
+import { ObjectMirror } from "../../../core/datastore/object-mirror.ts";
+import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
+import type { Context } from "../../../platform/async/context.ts";
 import { parseStoredFleet, type StoredFleet } from "./admission.ts";
 import { ENROLMENT, FLEET_OBJECTS } from "./fleet-objects.ts";
 

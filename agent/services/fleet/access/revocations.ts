@@ -1,14 +1,14 @@
 import { createHash, type KeyObject } from "node:crypto";
 import * as v from "valibot";
-import type { Bus } from "../../core/bus/bus.ts";
-import { object, type Parsed } from "../../core/config/schema.ts";
-import type { Context } from "../../platform/async/context.ts";
-import type { Task } from "../../platform/async/scope.ts";
-import { checked, json, mapOf } from "../../platform/encoding/codec.ts";
-import { readWithBackup, writeWithBackup } from "../../platform/files/atomic-file.ts";
-import type { Directory } from "../../platform/files/directory.ts";
-import { idOfKey } from "../../protocol/keys/signature.ts";
-import { GRANT_ID, REVOKED_PERSON, type RevokedPerson, TIME } from "../../protocol/tunnel/grant.ts";
+import type { Bus } from "../../../core/bus/bus.ts";
+import { object, type Parsed } from "../../../core/config/schema.ts";
+import type { Context } from "../../../platform/async/context.ts";
+import type { Task } from "../../../platform/async/scope.ts";
+import { checked, json, mapOf } from "../../../platform/encoding/codec.ts";
+import { readWithBackup, writeWithBackup } from "../../../platform/files/atomic-file.ts";
+import type { Directory } from "../../../platform/files/directory.ts";
+import { idOfKey } from "../../../protocol/keys/signature.ts";
+import { GRANT_ID, REVOKED_PERSON, type RevokedPerson, TIME } from "../../../protocol/tunnel/grant.ts";
 
 const FILE = "revocations.json";
 const SHARE = "fleet/revocations";

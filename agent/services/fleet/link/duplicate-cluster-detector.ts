@@ -1,6 +1,6 @@
-import { createProblem, type Problem } from "../../core/status/problems.ts";
-import type { Clock } from "../../platform/clock.ts";
-import { type BoxReport, type FleetReport, shortId } from "../../protocol/reports/report-format.ts";
+import { createProblem, type Problem } from "../../../core/status/problems.ts";
+import type { Clock } from "../../../platform/clock.ts";
+import { type BoxReport, type FleetReport, shortId } from "../../../protocol/reports/report-format.ts";
 import { CONTESTED_MS } from "./uplink.ts";
 
 /** A duplicate that still runs takes the uplink again within `CONTESTED_MS`, so one that has stayed away for this long is gone. */
