@@ -8,9 +8,11 @@ import { type Place, ruleMatches } from "../../../protocol/documents/desired-sta
 import type { WebOptions } from "../../../protocol/link/web.ts";
 import { Reconciler } from "../../kubernetes/node/reconciler.ts";
 import { ArtifactCache, type CacheOptions } from "../../update/artifact-cache.ts";
-import { changeState, isSameRevision, type Revision, type SiteApp } from "../site/app-state.ts";
+import type { Revision } from "../site/app-record.ts";
+import { changeState, isSameRevision, needsInstalling, type SiteApp } from "../site/app-state.ts";
+import { findCondition } from "../site/conditions.ts";
 import { locate } from "../site/downloads.ts";
-import { Setbacks } from "../site/setbacks.ts";
+import { ErrorRecorder } from "../site/error-recorder.ts";
 import { areInEffect, type WantedTable } from "./guards.ts";
 import { switchTables, type TableSwitch } from "./switch-tables.ts";
 import { TableCopy } from "./table-copy.ts";
@@ -38,7 +40,7 @@ export interface TableControllerOptions extends Omit<CacheOptions, "peers" | "me
 export class TableController {
   readonly #options: TableControllerOptions;
   readonly #reconciler: Reconciler;
-  readonly #setbacks: Setbacks;
+  readonly #errorRecorder: ErrorRecorder;
   readonly #cache: ArtifactCache;
   #apps: readonly SiteApp[] = [];
   /** The hashes of the blobs that each app's last attempt has asked for, unless that has succeeded. The next one may need them again. */
@@ -50,7 +52,7 @@ export class TableController {
   constructor(options: TableControllerOptions) {
     this.#options = options;
     this.#reconciler = new Reconciler(options, () => undefined);
-    this.#setbacks = new Setbacks(options, messageOf);
+    this.#errorRecorder = new ErrorRecorder(options, messageOf);
     this.#cache = new ArtifactCache({ ...options, method: "tables/blob", peers: () => new Map() });
   }
 
@@ -62,26 +64,26 @@ export class TableController {
       const input = [
         entry,
         wanted,
-        state.failure?.revision,
+        findCondition(state, "Stalled")?.revision,
         [wanted, state.good].map((each) => this.#hasArrived(each)),
       ];
       this.#reconciler.ensure(
         `publish ${name}`,
         input,
-        () => this.#setbacks.watch(app, () => this.#tend(app)),
+        () => this.#errorRecorder.watch(app, () => this.#reconcileApp(app)),
         CHECK_MS,
       );
     }
     this.#reconciler.sweep();
   }
 
-  async #tend(app: SiteApp): Promise<void> {
+  async #reconcileApp(app: SiteApp): Promise<void> {
     const { name, wanted, state } = app;
     if (wanted === null) return state.good || state.begun ? this.#remove(app) : undefined;
-    const isNew = ![state.good, state.failure?.revision].some((each) => isSameRevision(each, wanted));
+    const isNew = needsInstalling(state, wanted);
     let isOver = false;
     try {
-      isOver = isNew && (await this.#setbacks.install(name, wanted, () => this.#install(app, wanted)));
+      isOver = isNew && (await this.#errorRecorder.install(name, wanted, () => this.#install(app, wanted)));
     } finally {
       // A download may fail for days, and a restore must not leave old rows in effect for that long.
       if (!isOver && state.good !== null) await this.#repair(app, state.good, isNew ? wanted : null);
@@ -95,15 +97,14 @@ export class TableController {
     const foreign = tables.find(({ name }) => !app.entry.tables?.includes(name.toLowerCase()));
     if (foreign)
       throw new TrivetError("value-missing", `the list of apps does not let it publish ${foreign.name}`);
-    await changeState(objects, app.name, () => ({ wait: null, begun: { revision, hooks: 0 } }));
+    await changeState(objects, app.name, () => ({ begun: { revision, hooks: 0 }, clear: ["Waiting"] }));
     // A person who asks for another attempt may suspect that the tables are not what their guards say.
-    await this.#bring(app, ownedBy(app, tables), revision.attempt !== app.state.good?.attempt);
+    await this.#applyTables(app, ownedBy(app, tables), revision.attempt !== app.state.good?.attempt);
     await changeState(objects, app.name, () => ({
       good: revision,
       readyMs: clock.wallMs(),
       begun: null,
-      trouble: null,
-      failure: null,
+      clear: ["Unhealthy", "Stalled"],
     }));
     return true;
   }
@@ -115,7 +116,7 @@ export class TableController {
     const released = this.#tablesOf(good);
     const tables = released && ownedBy(app, released);
     // Without a need, the good revision's rows must not replace what has been loaded of the next one.
-    const isSuspect = next === null && (state.begun || state.trouble);
+    const isSuspect = next === null && (state.begun || findCondition(state, "Unhealthy"));
     if (tables === null || (!isSuspect && (await areInEffect(sql, tables)))) return;
     // The mirrored state may be stale, and the tables may then have a later revision already.
     const fresh = await changeState(objects, name, () => ({}));
@@ -126,29 +127,27 @@ export class TableController {
       if (later === null || (await areInEffect(sql, ownedBy(app, later)))) return;
     }
     try {
-      await this.#bring(app, tables);
+      await this.#applyTables(app, tables);
     } catch (error) {
-      const trouble = { reason: messageOf(error).slice(0, REASON_LENGTH_MAX) };
-      if (isTrivetError(error, "release-failed")) await changeState(objects, name, () => ({ trouble }));
+      const reason = messageOf(error).slice(0, REASON_LENGTH_MAX);
+      if (isTrivetError(error, "release-failed"))
+        await changeState(objects, name, () => ({ set: [{ type: "Unhealthy", reason }] }));
       throw error;
     }
-    await changeState(objects, name, () => ({ begun: null, trouble: null }));
+    await changeState(objects, name, () => ({ begun: null, clear: ["Unhealthy"] }));
   }
 
   async #remove(app: SiteApp): Promise<void> {
-    await this.#bring(app, ownedBy(app, []));
+    await this.#applyTables(app, ownedBy(app, []));
     await changeState(this.#options.objects, app.name, () => ({
       good: null,
       begun: null,
-      trouble: null,
-      failure: null,
-      incident: null,
-      wait: null,
+      clear: ["Unhealthy", "Stalled", "Waiting", "LastFailure"],
     }));
   }
 
   /** Loads the tables, and switches to them. Rejects with `failed` if the app's goal changes first. */
-  async #bring(app: SiteApp, tables: readonly WantedTable[], isThorough = false): Promise<void> {
+  async #applyTables(app: SiteApp, tables: readonly WantedTable[], isThorough = false): Promise<void> {
     const { sql } = this.#options;
     this.#needed.set(app.name, []);
     this.#attempts += 1;
