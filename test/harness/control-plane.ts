@@ -30,14 +30,14 @@ export class ControlPlane {
     writeFileSync(join(directory, "tokens.csv"), `${TOKEN},admin,1,"system:masters"\n`);
   }
 
-  /** Resolves once it is ready. */
+  /** `flags` must name its etcd. Resolves once it is ready. */
   async startApiServer(
-    etcdFlags: readonly string[],
+    flags: readonly string[],
     authorization = "--authorization-mode=AlwaysAllow",
   ): Promise<ApiServer> {
     const [port = 0] = await freePorts(1);
     this.#start("kube-apiserver", [
-      ...etcdFlags,
+      ...flags,
       `--secure-port=${port}`,
       "--bind-address=127.0.0.1",
       "--advertise-address=192.0.2.1",
@@ -59,7 +59,11 @@ export class ControlPlane {
   }
 
   /** The client exits if it cannot renew its lease through this server. */
-  startClient(name: "kube-controller-manager" | "kube-scheduler", { url }: ApiServer): void {
+  startClient(
+    name: "kube-controller-manager" | "kube-scheduler",
+    { url }: ApiServer,
+    ...flags: readonly string[]
+  ): void {
     const kubeconfig = {
       apiVersion: "v1",
       kind: "Config",
@@ -71,7 +75,7 @@ export class ControlPlane {
     writeFileSync(join(this.#directory, `${name}.json`), JSON.stringify(kubeconfig));
     // On a busy machine, the agent under that server may need more than the usual 10 s to start again.
     const lease = ["--leader-elect-lease-duration=60s", "--leader-elect-renew-deadline=40s"];
-    this.#start(name, [`--kubeconfig=${name}.json`, "--secure-port=0", ...lease]);
+    this.#start(name, [`--kubeconfig=${name}.json`, "--secure-port=0", ...lease, ...flags]);
   }
 
   end(): void {

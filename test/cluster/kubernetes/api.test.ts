@@ -27,11 +27,7 @@ import { Takeovers } from "../../../agent/services/failover/lease.ts";
 import { type Mark, type RecordStore, writeRecords } from "../../../agent/services/failover/records.ts";
 import { PORTS } from "../../../agent/services/kubernetes/box-layout.ts";
 import { stampedGroups } from "../../../agent/services/kubernetes/kubeconfig-stamp.ts";
-import {
-  KubeClient,
-  KubeMirror,
-  type KubeObject,
-} from "../../../agent/services/kubernetes/node/kube-client.ts";
+import { KubeMirror, type KubeObject } from "../../../agent/services/kubernetes/node/kube-client.ts";
 import {
   beginMove,
   deletePods,
@@ -47,42 +43,24 @@ import {
   PROVISIONER,
 } from "../../../agent/services/kubernetes/node/volumes/local-path.ts";
 import { eventually, quietLogger } from "../../harness/bus/bus-fixture.ts";
-import { ControlPlane, TOKEN } from "../../harness/control-plane.ts";
+import { TOKEN } from "../../harness/control-plane.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { ManualClock } from "../../harness/manual-clock.ts";
 import { pathOf } from "../../harness/programs.ts";
 import { projectPath } from "../../harness/project.ts";
 import { selfSigned } from "../../harness/self-signed.ts";
 import { ServiceTrio } from "../../harness/store/service-trio.ts";
-import { TestCluster } from "../../harness/test-cluster.ts";
 import { scopeFor } from "../../harness/test-scope.ts";
 import { DEADLINE_MS, until } from "../../harness/until.ts";
+import { startKubernetes } from "./nodeless.ts";
 
-/** Tests the code that changes Kubernetes objects against a real API server. There is no kubelet, so no root is needed. */
+/** Tests the code that changes Kubernetes objects against a real API server, which has no controllers. */
 
-const datastore = await TestCluster.start(1, ["--etcd", "127.0.0.1:0"]);
-t.teardown(() => datastore.end());
-const plane = new ControlPlane(datastore.directory);
-t.teardown(() => plane.end());
-const { etcd } = (await (await datastore.untilLed()).status()).node;
-const { port } = new URL((await plane.startApiServer([`--etcd-servers=${etcd}`])).url);
-const root = readFileSync(join(datastore.directory, port, "apiserver.crt"), "latin1");
-
-/** Sends each request to the test's server instead of the box's fixed port. */
-class TestClient extends KubeClient {
-  override open(...[target, body, timeoutMs = DEADLINE_MS]: Parameters<KubeClient["open"]>) {
-    const headers = { ...target.headers, authorization: `Bearer ${TOKEN}` };
-    return super.open({ ...target, headers, port: Number(port) }, body, timeoutMs);
-  }
-}
-
-const client = new TestClient(root, { cert: "", key: "" });
-t.teardown(() => client.close());
+const { client, plane, server: apiServer, root, datastore, etcd } = await startKubernetes(t);
 const context = { scope: scopeFor(t), clock: systemClock, random: systemRandom, logger: quietLogger };
 const onChange = (): void => undefined;
 const loop = { ...context, client, onChange, nodeId: "own", reconciler: new Reconciler(context, onChange) };
 const DEFAULT = "/api/v1/namespaces/default";
-await until("the default namespace", DEADLINE_MS, () => client.get(DEFAULT));
 
 function objectOf(kind: string, name: string, rest: object = {}, metadata: object = {}): Manifest {
   const isGlobal = kind === "Node" || kind === "PersistentVolume";
@@ -266,7 +244,7 @@ t.test("the add-on metrics does not report that it works before kubectl can find
     await client.apply(JSON.parse(JSON.stringify(object).replace(`${PORTS.addons}`, ownPort)));
   }
   await until("requests are forwarded", DEADLINE_MS, () => client.get(`/apis/${GROUP}`).catch(() => null));
-  const kubectl = [`--server=https://127.0.0.1:${port}`, `--token=${TOKEN}`, "--insecure-skip-tls-verify"];
+  const kubectl = [`--server=${apiServer.url}`, `--token=${TOKEN}`, "--insecure-skip-tls-verify"];
   const isFound = async (): Promise<boolean> => {
     const args = [...kubectl, `--cache-dir=${t.testdirName}`, "api-versions"];
     return (await promisify(execFile)(pathOf("kubectl"), args)).stdout.includes(GROUP);
