@@ -1,4 +1,3 @@
-import { execFile } from "node:child_process";
 import type { Bus } from "../core/bus/bus.ts";
 import { findReachable } from "../core/membership/find-node.ts";
 import { describeHardware, HARDWARE_PARTS } from "../core/placement/measure/hardware.ts";
@@ -6,6 +5,7 @@ import type { AgentContext } from "../core/startup/agent-context.ts";
 import type { Service, ServiceRoute } from "../core/status/service.ts";
 import { parseJsonObject } from "../platform/encoding/codec.ts";
 import { Budget } from "../platform/limits/budget.ts";
+import { ProgramError, runProgram } from "../platform/process/run-program.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 
 const RESTART = "agent/restart";
@@ -93,21 +93,18 @@ export class Maintenance implements Service {
 }
 
 /** Runs `trivet doctor` in a child process. The child gets this agent's flags and environment, so it finds the same settings. */
-function runDoctor(): Promise<object> {
+async function runDoctor(): Promise<object> {
   const [, program = "", , ...flags] = process.argv;
-  return new Promise((resolve, reject) =>
-    execFile(
-      process.execPath,
-      [program, "doctor", "--json", ...flags],
-      { timeout: DOCTOR_MS, env: { ...process.env, TRIVET_API: "" } },
-      (error, stdout, stderr) => {
-        // Ignore the exit code if there is a result, because `doctor` exits with 3 when it finds a problem.
-        const result = parseJsonObject(stdout);
-        if (result !== null) return resolve(result);
-        // Do not pass on `error`. Its message has the command line, which may contain passwords.
-        const reason = error?.killed ? `it timed out after ${DOCTOR_MS / 1_000} s` : stderr.trim();
-        reject(new TrivetError("command-failed", `doctor has failed: ${reason}`));
-      },
-    ),
-  );
+  const args = [program, "doctor", "--json", ...flags];
+  const env = { ...process.env, TRIVET_API: "" };
+  let reason = "it has printed no result";
+  const printed = await runProgram(process.execPath, args, { timeoutMs: DOCTOR_MS, env }).catch((error) => {
+    if (!(error instanceof ProgramError)) throw error;
+    reason = error.reason;
+    // `doctor` exits with 3 when it finds a problem, and then it has a result.
+    return error.stdout;
+  });
+  const result = parseJsonObject(printed);
+  if (result === null) throw new TrivetError("command-failed", `doctor has failed: ${reason}`);
+  return result;
 }

@@ -72,7 +72,7 @@ const FOLDERS = {
   "core/placement": {
     layers: ["measure", "plan", "."],
     folders: ["platform"],
-    packages: ["node:child_process", "node:os", "node:url", "node:util", "node:zlib", "systeminformation/*"],
+    packages: ["node:os", "node:url", "node:util", "node:zlib", "systeminformation/*"],
   },
   "core/status": {
     folders: [
@@ -364,6 +364,19 @@ const WITHOUT_RETRY = {
   "core/store/worker/worker-supervisor.ts": "it pauses only while the disk is full",
 };
 
+/** Only these files start a program without `runProgram`, for the reason given. */
+const WITH_CHILD_PROCESS = {
+  "platform/process/run-program.ts": "it is the implementation",
+  "cli/commands/kubernetes.ts": "the program takes over the terminal",
+  "cli/dev/dev-kubernetes.ts":
+    "its relays keep running, and a cable must be pulled in the same tick as a kill",
+  "cli/dev/dev-node.ts": "it supervises an agent",
+  "privileged/installer/hooks.ts": "it supervises a process group, which writes to the installer's own log",
+  "privileged/kubernetes-host/supervisor.ts": "it supervises the programs of Kubernetes",
+  "privileged/kubernetes-host/volumes/freezer.ts": "its guard must outlive this process",
+  "server/gate/main.ts": "it supervises the broker",
+};
+
 /** The names through which a file gets at a command line. A `Command` receives one in its `run`. */
 const RAW_ARGUMENTS =
   /^import [^;]*\b(ParsedArguments|parseArguments|Command|CommandGroup)\b[^;]*\/command\.ts";/m;
@@ -404,6 +417,8 @@ for (const file of files) {
     faults.push(`agent/${file} has \`${ownLifetime}\`: take a Scope, see platform/async/scope.ts.`);
   if (OWN_RETRY.test(source) && !(file in WITHOUT_RETRY))
     faults.push(`agent/${file} retries by hand: use retry() from platform/async/retry.ts, or Scope.every().`);
+  if (source.includes('"node:child_process"') && !(file in WITH_CHILD_PROCESS))
+    faults.push(`agent/${file} starts a program by hand: use platform/process/run-program.ts.`);
   const [, rawName] = RAW_ARGUMENTS.exec(source) ?? [];
   if (rawName && !Object.keys(WITH_ARGUMENTS).some((path) => file.startsWith(path)))
     faults.push(`agent/${file} imports ${rawName}: parse the flags in commands/, and pass a typed request.`);

@@ -1,12 +1,11 @@
-import { execFile } from "node:child_process";
 import { join, resolve } from "node:path";
-import { promisify } from "node:util";
 import { UNIT_MS } from "../../core/config/duration.ts";
 import { SETTINGS } from "../../core/config/settings.ts";
 import { lockDirectory } from "../../core/membership/data/instance-lock.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
+import { runProgram } from "../../platform/process/run-program.ts";
 import { type Box, Installer } from "../../privileged/installer/installer.ts";
 import { createInstallerServer } from "../../privileged/installer/installer-server.ts";
 import { PROGRAM_COPY, SHIPPED_HOOKS } from "../../privileged/installer/transaction-file.ts";
@@ -113,7 +112,7 @@ async function thisBox(): Promise<Box> {
   return {
     bootId: (await systemFilesAt("").read(BOOT_ID)) ?? "",
     reboot: async () => {
-      await promisify(execFile)("systemctl", ["reboot", "--no-block"], { timeout: REBOOT_MS });
+      await runProgram("systemctl", ["reboot", "--no-block"], { timeoutMs: REBOOT_MS });
     },
   };
 }

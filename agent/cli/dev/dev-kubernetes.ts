@@ -1,10 +1,10 @@
-import { execFile, spawn, spawnSync } from "node:child_process";
+import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { readFile, writeFile } from "node:fs/promises";
 import { createServer, type ListenOptions } from "node:net";
 import { join } from "node:path";
-import { promisify } from "node:util";
 import type { Scope } from "../../platform/async/scope.ts";
+import { runProgram } from "../../platform/process/run-program.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   masquerade,
@@ -153,7 +153,7 @@ async function tearDown(name: string): Promise<void> {
   const namespaces = (await runTool("ip", ["netns", "list"])).match(own) ?? [];
   for (const namespace of namespaces) {
     const [program = "", ...args] = cleanUpCommand(namespace);
-    await promisify(execFile)(program, args);
+    await runProgram(program, args, { timeoutMs: null });
   }
   await runIp([
     ...links.map((link) => `link delete ${link}`),

@@ -1,10 +1,9 @@
-import { execFile } from "node:child_process";
 import { machine, release, type } from "node:os";
-import { promisify } from "node:util";
 import { LiveSettings } from "../../core/startup/live-settings.ts";
 import type { Problem } from "../../core/status/problems.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
+import { runProgram } from "../../platform/process/run-program.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../../platform/version.ts";
 import { isAboutChange } from "../../protocol/reports/change-problems.ts";
@@ -68,7 +67,6 @@ async function fetchResults(args: ParsedArguments): Promise<readonly CheckResult
 
 const LOG_LINES = 1_000;
 const LOG_TIMEOUT_MS = 10_000;
-const LOG_BYTES_MAX = 16 * 1024 * 1024;
 
 /** Writes one JSON file that only its owner can read. The log comes from `logFile`, or else from the journal. */
 async function writeReport(
@@ -114,8 +112,7 @@ async function readLog(file: string | undefined): Promise<readonly string[]> {
     file === undefined
       ? (["journalctl", "--unit=trivet", `--lines=${LOG_LINES}`, "--output=short-iso", "--quiet"] as const)
       : (["tail", "-n", `${LOG_LINES}`, "--", file] as const);
-  const options = { timeout: LOG_TIMEOUT_MS, maxBuffer: LOG_BYTES_MAX };
-  const { stdout } = await promisify(execFile)(program, args, options);
+  const stdout = await runProgram(program, args, { timeoutMs: LOG_TIMEOUT_MS });
   if (stdout === "")
     throw new Error("The log is empty or not readable. Run this as root, or use --log-file.");
   return stdout.trimEnd().split("\n");

@@ -1,6 +1,5 @@
-import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
-import { promisify } from "node:util";
+import { runProgram } from "../../platform/process/run-program.ts";
 import { type Part, SETTLED_MS } from "./part.ts";
 
 export interface Unit {
@@ -39,7 +38,7 @@ const PROPERTIES = [
     "ConditionTimestamp",
   ] as const),
 ];
-const LIMITS = { timeout: 60_000, maxBuffer: 16 * 1024 * 1024 };
+const TIMEOUT_MS = 60_000;
 
 /** The output of `systemctl show` for one unit. See org.freedesktop.systemd1(5). */
 type Properties = Partial<Record<(typeof PROPERTIES)[number], string>>;
@@ -48,7 +47,7 @@ type Properties = Partial<Record<(typeof PROPERTIES)[number], string>>;
 export async function readUnits(patterns: readonly string[] = ALL): Promise<readonly Unit[]> {
   if (patterns.length === 0 || !existsSync("/run/systemd/system")) return [];
   const args = ["show", "--all", `--property=${PROPERTIES.join()}`, "--", ...patterns];
-  const { stdout } = await promisify(execFile)("systemctl", args, LIMITS);
+  const stdout = await runProgram("systemctl", args, { timeoutMs: TIMEOUT_MS });
   return stdout
     .split("\n\n")
     .map((block): Properties => Object.fromEntries(block.split("\n").map((line) => line.split("="))))

@@ -1,4 +1,3 @@
-import { execFile } from "node:child_process";
 import { X509Certificate } from "node:crypto";
 import { mkdtempDisposable, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
@@ -9,10 +8,10 @@ import {
   rootCertificates,
   type TLSSocket,
 } from "node:tls";
-import { promisify } from "node:util";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { EARLIEST_MS } from "../../platform/clock.ts";
 import { isClockSynchronized } from "../../platform/process/clock-sync.ts";
+import { ProgramError, runProgram } from "../../platform/process/run-program.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 
 /*
@@ -109,10 +108,11 @@ async function verifyAtStart(chain: readonly X509Certificate[], authorities: str
       "chain.pem",
       "chain.pem",
     ];
-    await promisify(execFile)("openssl", args, { cwd, timeout: OPENSSL_MS, killSignal: "SIGKILL" });
+    await runProgram("openssl", args, { cwd, timeoutMs: OPENSSL_MS });
     return null;
   } catch (error) {
-    const [, verdict] = /^error \d+ at \d+ depth lookup: (.+)$/m.exec(messageOf(error)) ?? [];
+    const stderr = error instanceof ProgramError ? error.stderr : "";
+    const [, verdict] = /^error \d+ at \d+ depth lookup: (.+)$/m.exec(stderr) ?? [];
     if (verdict === undefined) throw error;
     return untrusted(verdict);
   }

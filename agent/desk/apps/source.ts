@@ -1,10 +1,10 @@
-import { execFile } from "node:child_process";
 import { existsSync, readdirSync, statSync } from "node:fs";
 import { basename, join, resolve } from "node:path";
-import { isDeepStrictEqual, promisify } from "node:util";
+import { isDeepStrictEqual } from "node:util";
 import { printNote, UsageError } from "../../cli/command.ts";
 import { readTextFile } from "../../cli/read-text-file.ts";
 import { fieldsOf } from "../../platform/encoding/codec.ts";
+import { ProgramError, runProgram } from "../../platform/process/run-program.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { eventsOf } from "../../protocol/apps/hooks.ts";
 import type { Manifest } from "../../protocol/apps/manifest.ts";
@@ -17,8 +17,6 @@ import { parseSiteValues } from "./site-values.ts";
 
 const MANIFEST_FILE = /\.(?:ya?ml|json)$/;
 export const SITE_VALUES_FILE = "site-values.yaml";
-/** A chart cannot be split like a file, so this leaves room for the YAML of the largest release. */
-const OUTPUT_MIB_MAX = 32;
 
 export interface SourceRequest {
   /** A Helm chart, a kustomization or YAML files, and any image archives. */
@@ -140,16 +138,12 @@ function listManifestFiles(path: string): readonly string[] {
 /** Resolves with the program's output. Rejects with a `UsageError` that has its own message, or says that it is missing. */
 export async function runTool(program: string, ...words: readonly string[]): Promise<string> {
   try {
-    return (await promisify(execFile)(program, words, { maxBuffer: OUTPUT_MIB_MAX * 2 ** 20 })).stdout;
+    return await runProgram(program, words, { timeoutMs: null });
   } catch (error) {
-    const { code, stderr } = fieldsOf(error);
-    if (code === "ENOENT")
+    if (!(error instanceof ProgramError)) throw error;
+    if (error.kind === "missing")
       throw new UsageError(`This needs the program ${program}. Install it, and put it on your PATH`);
-    if (code === "ERR_CHILD_PROCESS_STDIO_MAXBUFFER")
-      throw new UsageError(`The output of ${program} exceeds the limit of ${OUTPUT_MIB_MAX} MiB`);
-    const [, quoted] = /level=fatal msg="(.*)"/.exec(`${stderr}`) ?? [];
-    throw new UsageError(
-      `${program} has failed: ${quoted?.replaceAll('\\"', '"') ?? (`${stderr}`.trim() || messageOf(error))}`,
-    );
+    const [, quoted] = /level=fatal msg="(.*)"/.exec(error.stderr) ?? [];
+    throw new UsageError(`${program} has failed: ${quoted?.replaceAll('\\"', '"') ?? error.reason}`);
   }
 }

@@ -7,7 +7,7 @@ import { commandLine, run } from "../../server/systemd.ts";
 /** The timer runs daily, so that a site that was busy or a machine that was off misses only a day. */
 export const PRUNE_ARGUMENTS = ["backup", "prune", "--due"] as const;
 
-/** Has systemd prune from the working directory, as the owner of its keys. Resolves with the unit's name. Rejects with a `UsageError` or `command-failed`. */
+/** Has systemd prune from the working directory, as the owner of its keys. Resolves with the unit's name. Rejects with a `UsageError` or a `ProgramError`. */
 export async function installPruneTimer(fleet: string): Promise<string> {
   if (!existsSync("/run/systemd/system")) {
     const line = `30 3 * * * cd ${JSON.stringify(process.cwd())} && trivet ${PRUNE_ARGUMENTS.join(" ")} >/dev/null`;

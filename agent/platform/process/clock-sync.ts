@@ -1,5 +1,5 @@
-import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
+import { runProgram } from "./run-program.ts";
 
 /** systemd-timesyncd creates this file after its first successful synchronization since boot. */
 const TIMESYNCD_FLAG = "/run/systemd/timesync/synchronized";
@@ -17,9 +17,8 @@ export async function isClockSynchronized(): Promise<boolean> {
 }
 
 /** Reads the kernel's sync flag, which is how chrony and ntpd report their state. Uses timedatectl, as Node cannot call adjtimex(2). */
-function isKernelSynchronized(): Promise<boolean> {
+async function isKernelSynchronized(): Promise<boolean> {
   const args = ["show", "--property=NTPSynchronized", "--value"];
-  return new Promise((resolve) =>
-    execFile("timedatectl", args, { timeout: TIMEOUT_MS }, (_, stdout) => resolve(stdout.trim() === "yes")),
-  );
+  const printed = await runProgram("timedatectl", args, { timeoutMs: TIMEOUT_MS }).catch(() => "");
+  return printed.trim() === "yes";
 }

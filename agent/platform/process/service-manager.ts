@@ -1,7 +1,7 @@
-import { execFile } from "node:child_process";
 import { write } from "node:fs";
 import type { Logger } from "../logger.ts";
 import { messageOf } from "../trivet-error.ts";
+import { runProgram } from "./run-program.ts";
 
 /** Must match the name in `OpenFile=` in `systemd/trivet.service`. */
 const FD_NAME = "notify";
@@ -77,7 +77,7 @@ class Systemd {
 
 /** Sends one message by running `systemd-notify`. The unit needs `NotifyAccess=all`, because the sender is a child process. */
 function sendByProgram(text: string, done: (error: Error | null) => void): void {
-  execFile("systemd-notify", text.split("\n"), { timeout: PROGRAM_MS }, done);
+  runProgram("systemd-notify", text.split("\n"), { timeoutMs: PROGRAM_MS }).then(() => done(null), done);
 }
 
 /** The first file descriptor that systemd passes (sd_listen_fds(3)). */

@@ -1,12 +1,11 @@
-import { execFile } from "node:child_process";
 import { join } from "node:path";
-import { promisify } from "node:util";
+import { runProgram } from "../../platform/process/run-program.ts";
 import type { Manifest } from "../../protocol/artifacts/artifact.ts";
 import type { Installed, InstalledRelease } from "../../protocol/artifacts/artifact-policy.ts";
 
 /** Root may run apt at any time, so the installer compares its records with dpkg's before it reports them. */
 
-const LIMITS = { timeout: 30_000, maxBuffer: 16 * 1024 * 1024 };
+const TIMEOUT_MS = 30_000;
 // biome-ignore lint/suspicious/noTemplateCurlyInString: this is dpkg's syntax
 const FIELDS = "${Package} ${Version}";
 // biome-ignore lint/suspicious/noTemplateCurlyInString: this is dpkg's syntax
@@ -49,17 +48,13 @@ async function readVersions(): Promise<ReadonlyMap<string, string> | null> {
 }
 
 /** Resolves with the words of each line, or with null if the program fails. */
-function show(
+async function show(
   program: string,
   format: string,
   ...files: readonly string[]
 ): Promise<readonly string[][] | null> {
-  return promisify(execFile)(program, [`--showformat=${format}\n`, "--show", ...files], LIMITS).then(
-    ({ stdout }) =>
-      stdout
-        .trim()
-        .split("\n")
-        .map((line) => line.split(" ")),
-    () => null,
-  );
+  const args = [`--showformat=${format}\n`, "--show", ...files];
+  const printed = await runProgram(program, args, { timeoutMs: TIMEOUT_MS }).catch(() => null);
+  const lines = printed?.trim().split("\n");
+  return lines?.map((line) => line.split(" ")) ?? null;
 }

@@ -1,11 +1,9 @@
-import { execFile } from "node:child_process";
 import { accessSync, constants } from "node:fs";
 import { delimiter, join } from "node:path";
-import { Readable } from "node:stream";
-import { pipeline } from "node:stream/promises";
+import type { Readable } from "node:stream";
 import { fileURLToPath } from "node:url";
-import { promisify } from "node:util";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { runProgram } from "../../platform/process/run-program.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** The package trivet-kubernetes installs the upstream programs here. */
 export const PACKAGE_DIRECTORY = "/usr/lib/trivet/kubernetes";
@@ -32,15 +30,7 @@ export async function runTool(
   input?: string | Readable,
   timeoutMs = DEADLINE_MS,
 ): Promise<string> {
-  const running = promisify(execFile)(requireTool(name), args, { timeout: timeoutMs });
-  const { stdin } = running.child;
-  const source = input instanceof Readable ? input : Readable.from(input ?? []);
-  const [ran, fed] = await Promise.allSettled([running, stdin && pipeline(source, stdin)]);
-  // A program may exit successfully without reading all its input.
-  if (ran.status === "fulfilled") return ran.value.stdout;
-  const isUnread = fed.status === "rejected" && !/EPIPE|PREMATURE/.test(fed.reason.code);
-  const reason = isUnread ? messageOf(fed.reason) : ran.reason.stderr?.trim() || messageOf(ran.reason);
-  throw new TrivetError("failed", `${name} failed: ${reason}`, { cause: ran.reason });
+  return runProgram(requireTool(name), args, { input, timeoutMs });
 }
 
 function isExecutable(path: string): boolean {

@@ -1,13 +1,10 @@
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { mkdir, rm, writeFile } from "node:fs/promises";
 import { setPriority } from "node:os";
 import { join } from "node:path";
-import { PassThrough } from "node:stream";
 import * as v from "valibot";
 import { integer, object, type Parsed, text } from "../../core/config/schema.ts";
 import { isWebUrl } from "../../core/config/setting-kind.ts";
-import { systemErrorCode } from "../../platform/files/directory.ts";
+import { ProgramError, runProgram } from "../../platform/process/run-program.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** Runs restic, 0.14 or later. The agent, the root program and the desk all do so through this file. */
@@ -38,10 +35,7 @@ export interface ResticOptions {
   readonly signal: AbortSignal;
 }
 
-const OUTPUT_BYTES_MAX = 32 * 1024 * 1024;
 const REASON_LENGTH_MAX = 300;
-/** After SIGINT, restic gets this long to remove its lock. */
-const STOP_MS = 5_000;
 const LOWEST_PRIORITY = 19;
 /** These commands take no lock, so they also work in a repository that is closed, full or locked. */
 const READING = ["snapshots", "restore", "dump", "ls"];
@@ -72,37 +66,23 @@ export async function runRestic(
     ...(READING.includes(args[0] ?? "") ? ["--no-lock"] : []),
   ];
   const env = { ...environmentFor(access), TMPDIR: temporary };
-  const child = spawn("restic", [...flags, ...args], { cwd, env, stdio: ["ignore", "pipe", "pipe"] });
-  if (child.pid !== undefined) void giveWay(child.pid);
-  const stop = (): void => {
-    child.kill("SIGINT");
-    setTimeout(() => child.kill("SIGKILL"), STOP_MS).unref();
-  };
-  let output = "";
-  let errors = "";
-  const collect = async (printed: PassThrough): Promise<void> => {
-    for await (const piece of printed.setEncoding("utf8"))
-      if (output.length < OUTPUT_BYTES_MAX) output += piece;
-      else child.kill("SIGKILL");
-  };
-  // Node discards what a child has printed if nobody is reading when it exits.
-  const reading = (consume ?? collect)(child.stdout.pipe(new PassThrough()));
-  reading.catch(() => {
-    child.stdout.destroy();
-    stop();
-  });
-  child.stderr.setEncoding("utf8").on("data", (piece: string) => {
-    errors = (errors + piece).slice(-10 * REASON_LENGTH_MAX);
-  });
-  signal.addEventListener("abort", stop);
-  if (signal.aborted) stop();
-  const [code, killer] = await once(child, "close")
-    .catch(notStarted)
-    .finally(() => signal.removeEventListener("abort", stop));
-  signal.throwIfAborted();
-  await reading;
-  if (code === 0) return output;
-  throw new TrivetError("backup-failed", `restic failed: ${reasonIn(errors, access) ?? killer ?? code}`);
+  try {
+    return await runProgram("restic", [...flags, ...args], {
+      timeoutMs: null,
+      signal,
+      cwd,
+      env,
+      consume,
+      // This lets restic remove its lock.
+      stopSignal: "SIGINT",
+      onStart: giveWay,
+    });
+  } catch (error) {
+    signal.throwIfAborted();
+    if (!(error instanceof ProgramError)) throw error;
+    // The error must not become the `cause`, because it may quote the repository's login.
+    throw new TrivetError("backup-failed", describeFailure(error, access));
+  }
 }
 
 /** Restores the directory `name` of a snapshot into `target`, and verifies it. Rejects like `runRestic`. */
@@ -148,18 +128,14 @@ async function giveWay(pid: number): Promise<void> {
   await Promise.allSettled([lowerPriority(), writeFile(`/proc/${pid}/oom_score_adj`, "1000")]);
 }
 
-function notStarted(cause: unknown): never {
-  if (systemErrorCode(cause) !== "ENOENT") throw cause;
-  throw new TrivetError("backup-failed", "restic is not installed. Run: apt install restic", { cause });
-}
-
 /** Returns restic's verdict, without any login. */
-function reasonIn(errors: string, { url }: RepositoryAccess): string | undefined {
-  const lines = errors.split("\n").filter((line) => line.trim() !== "");
-  const line = lines.findLast((each) => /^(?:Fatal|panic): /.test(each)) ?? lines.at(-1);
-  return line
-    ?.replace(/^Fatal: /, "")
+function describeFailure({ kind, reason }: ProgramError, { url }: RepositoryAccess): string {
+  if (kind === "missing") return "restic is not installed. Run: apt install restic";
+  const lines = reason.split("\n");
+  const line = lines.findLast((each) => /^(?:Fatal|panic): /.test(each)) ?? lines.at(-1) ?? "";
+  const verdict = line
+    .replace(/^Fatal: /, "")
     .replace(/\/\/[^/\s]*@/g, "//")
-    .replaceAll(new URL(url).password || "\0", "***")
-    .slice(0, REASON_LENGTH_MAX);
+    .replaceAll(new URL(url).password || "\0", "***");
+  return `restic failed: ${verdict.slice(0, REASON_LENGTH_MAX)}`;
 }

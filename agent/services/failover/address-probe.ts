@@ -1,8 +1,7 @@
-import { execFile } from "node:child_process";
 import { createSocket } from "node:dgram";
 import { networkInterfaces } from "node:os";
-import { promisify } from "node:util";
 import { type Clock, pause } from "../../platform/clock.ts";
+import { runProgram } from "../../platform/process/run-program.ts";
 
 /** The port of the discard service (RFC 863). */
 const DISCARD_PORT = 9;
@@ -65,7 +64,7 @@ export async function findAddressOwner(
 
 async function readNeighbour(address: string): Promise<Neighbour> {
   const args = ["-json", "neighbour", "show", "to", address];
-  const { stdout } = await promisify(execFile)("ip", args, { timeout: IP_TIMEOUT_MS });
+  const stdout = await runProgram("ip", args, { timeoutMs: IP_TIMEOUT_MS });
   const entries: readonly Neighbour[] = JSON.parse(stdout);
   return entries.find(({ lladdr }) => lladdr !== undefined) ?? {};
 }

@@ -1,11 +1,11 @@
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { readFile } from "node:fs/promises";
-import { text } from "node:stream/consumers";
+import type { Readable } from "node:stream";
 import { splitLines } from "../../platform/async/split-lines.ts";
 import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { type LoggedLine, levelOfPriority } from "../../platform/logger.ts";
+import { ProgramError, runProgram } from "../../platform/process/run-program.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { tooSlow } from "./grep.ts";
 import { type FoundLines, type LogLine, type LogQuery, LogSearch } from "./log-search.ts";
 
 const BATCH_LINES = 2_000;
@@ -34,24 +34,26 @@ async function searchJournal(search: LogSearch, { afterMs, untilMs }: LogQuery, 
   const unit = (await readFile("/proc/self/cgroup", "utf8")).match(/[^/\n]+\.service\b/g)?.at(-1);
   const range = [`--since=@${Math.floor(afterMs / 1_000)}`, `--until=@${Math.ceil((untilMs + 1) / 1_000)}`];
   const format = ["--reverse", "--all", "--output=json", "--output-fields=MESSAGE,PRIORITY"];
-  const child = spawn("journalctl", [`--unit=${unit ?? "trivet"}`, ...range, ...format], { signal });
-  const failure = Promise.all([once(child, "close"), text(child.stderr)]).then(
-    ([[code], message]) => (code === 0 ? null : message.trim()),
-    (error: Error) => error.message,
-  );
-  try {
+  const args = [`--unit=${unit ?? "trivet"}`, ...range, ...format];
+  const enough = new AbortController();
+  const consume = async (output: Readable): Promise<void> => {
     let batch: LogLine[] = [];
-    for await (const entry of splitLines(child.stdout, ENTRY_BYTES_MAX)) {
+    for await (const entry of splitLines(output, ENTRY_BYTES_MAX)) {
       if (batch.unshift(parseEntry(entry)) < BATCH_LINES) continue;
       await search.add(batch, signal);
-      if (batch.every(({ atMs }) => atMs <= search.floorMs)) return;
+      if (batch.every(({ atMs }) => atMs <= search.floorMs)) return enough.abort();
       batch = [];
     }
     await search.add(batch, signal);
-    const reason = await failure;
-    if (reason !== null) throw new TrivetError("command-failed", `Cannot read the journal: ${reason}`);
-  } finally {
-    child.kill();
+  };
+  try {
+    const stop = AbortSignal.any([signal, enough.signal]);
+    await runProgram("journalctl", args, { timeoutMs: null, signal: stop, consume });
+  } catch (error) {
+    if (enough.signal.aborted) return;
+    if (signal.aborted) throw tooSlow();
+    if (!(error instanceof ProgramError)) throw error;
+    throw new TrivetError("command-failed", `Cannot read the journal: ${error.message}`);
   }
 }
 

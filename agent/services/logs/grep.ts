@@ -1,7 +1,7 @@
-import { spawn } from "node:child_process";
-import { once } from "node:events";
-import { text } from "node:stream/consumers";
-import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { ProgramError, runProgram } from "../../platform/process/run-program.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+
+const NO_MATCH_EXIT_CODE = 1;
 
 /**
  * Resolves with the lines whose text matches a Perl-compatible regular expression. As with journalctl, case matters only if the pattern has
@@ -15,41 +15,19 @@ export async function grep<Line extends { readonly text: string }>(
   signal: AbortSignal,
 ): Promise<readonly Line[]> {
   const flags = /[A-Z]/.test(pattern.replace(/\\./g, "")) ? "-anP" : "-anPi";
-  const { code, output, complaint } = await run([flags, "-e", pattern], lines, signal).catch(
-    (cause: unknown) => {
-      throw signal.aborted ? tooSlow() : unusable(messageOf(cause));
-    },
-  );
-  if (code !== 0 && code !== 1)
-    throw unusable(
-      complaint
-        .split("\n", 1)
-        .join()
-        .replace(/^grep: (\(.*?\): )?/, ""),
-    );
-  return output.split("\n").flatMap((found) => lines[Number.parseInt(found, 10) - 1] ?? []);
-}
-
-async function run(
-  args: readonly string[],
-  lines: readonly { readonly text: string }[],
-  signal: AbortSignal,
-) {
-  const child = spawn("grep", args, { signal, env: { ...process.env, LC_ALL: "C.UTF-8" } });
-  // grep exits without reading if the pattern is invalid.
-  child.stdin
-    .on("error", () => undefined)
-    .end(lines.map((line) => `${line.text.replaceAll("\n", " ")}\n`).join(""));
-  const [[code], output, complaint] = await Promise.all([
-    once(child, "close"),
-    text(child.stdout),
-    text(child.stderr),
-  ]);
-  return { code, output, complaint };
-}
-
-function unusable(reason: string): TrivetError {
-  return new TrivetError("bad-parameter", `Cannot search for that pattern: ${reason}.`);
+  const input = lines.map((line) => `${line.text.replaceAll("\n", " ")}\n`).join("");
+  const env = { ...process.env, LC_ALL: "C.UTF-8" };
+  try {
+    const output = await runProgram("grep", [flags, "-e", pattern], { timeoutMs: null, signal, input, env });
+    return output.split("\n").flatMap((found) => lines[Number.parseInt(found, 10) - 1] ?? []);
+  } catch (error) {
+    if (signal.aborted) throw tooSlow();
+    if (!(error instanceof ProgramError)) throw error;
+    if (error.exitCode === NO_MATCH_EXIT_CODE) return [];
+    const [complaint = ""] = error.stderr.split("\n", 1);
+    const reason = complaint.replace(/^grep: (\(.*?\): )?/, "") || error.message;
+    throw new TrivetError("bad-parameter", `Cannot search for that pattern: ${reason}.`);
+  }
 }
 
 export function tooSlow(): TrivetError {

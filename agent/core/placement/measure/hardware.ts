@@ -1,9 +1,8 @@
-import { execFile } from "node:child_process";
 import { freemem } from "node:os";
 import { fileURLToPath } from "node:url";
-import { promisify } from "node:util";
 import { type Clock, pauseAtMost } from "../../../platform/clock.ts";
 import { findByFile, type SystemFiles } from "../../../platform/files/system-files.ts";
+import { ProgramError, runProgram } from "../../../platform/process/run-program.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 
 /*
@@ -57,14 +56,16 @@ export async function describeHardware(
   parts: readonly HardwarePart[],
   signal: AbortSignal,
 ): Promise<readonly string[]> {
-  const limits = { timeout: DEADLINE_MS, killSignal: "SIGKILL", signal } as const;
-  const { stdout } = await promisify(execFile)(process.execPath, [PROGRAM, ...parts], limits).catch(
-    (error) => {
-      if (!error.killed) throw error;
-      throw new TrivetError("timeout", `The hardware has not responded for ${DEADLINE_MS / 1_000} s.`);
-    },
-  );
-  return stdout.split("\n", parts.length);
+  try {
+    const stdout = await runProgram(process.execPath, [PROGRAM, ...parts], {
+      timeoutMs: DEADLINE_MS,
+      signal,
+    });
+    return stdout.split("\n", parts.length);
+  } catch (error) {
+    if (!(error instanceof ProgramError && error.kind === "timeout")) throw error;
+    throw new TrivetError("timeout", `The hardware has not responded for ${DEADLINE_MS / 1_000} s.`);
+  }
 }
 
 /** Reads an ARM board's model from the device tree. Of these boards, the library recognizes only the Raspberry Pi. */

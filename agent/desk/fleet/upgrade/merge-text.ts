@@ -1,8 +1,8 @@
-import { spawnSync } from "node:child_process";
 import { mkdtempDisposableSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
+import { ProgramError, runProgram } from "../../../platform/process/run-program.ts";
+import { TrivetError } from "../../../platform/trivet-error.ts";
 
 const TIMEOUT_MS = 60_000;
 const CONFLICT_EXIT_CODE = 1;
@@ -20,8 +20,8 @@ export interface Merged {
   readonly hasConflict: boolean;
 }
 
-/** Applies a release's changes to a file that the operator may have edited. Throws `command-failed` if it needs `diff3`, and that fails. */
-export function mergeText(versions: Versions): Merged {
+/** Applies a release's changes to a file that the operator may have edited. Rejects with `command-failed` if it needs `diff3`, and that fails. */
+export async function mergeText(versions: Versions): Promise<Merged> {
   const { yours, before, release } = versions;
   if (yours === before) return { text: release, hasConflict: false };
   if (release === before || release === yours) return { text: yours, hasConflict: false };
@@ -29,19 +29,17 @@ export function mergeText(versions: Versions): Merged {
   // The names also label the sides of a conflict.
   const names = ["yours", "before", "release"] as const;
   for (const name of names) writeFileSync(join(directory.path, name), withLineEnd(versions[name]));
-  // With -E, the same change on both sides is no conflict.
-  const { status, stdout, stderr, error } = spawnSync("diff3", ["-m", "-E", ...names], {
-    cwd: directory.path,
-    encoding: "utf8",
-    timeout: TIMEOUT_MS,
-  });
-  if (error === undefined && (status === 0 || status === CONFLICT_EXIT_CODE))
-    return { text: stdout, hasConflict: status === CONFLICT_EXIT_CODE };
-  throw new TrivetError(
-    "command-failed",
-    `Cannot merge your edits with diff3, which the package diffutils has: ${error ? messageOf(error) : stderr.trim()}`,
-    { cause: error },
-  );
+  try {
+    // With -E, the same change on both sides is no conflict.
+    const args = ["-m", "-E", ...names];
+    const text = await runProgram("diff3", args, { cwd: directory.path, timeoutMs: TIMEOUT_MS });
+    return { text, hasConflict: false };
+  } catch (cause) {
+    if (!(cause instanceof ProgramError)) throw cause;
+    if (cause.exitCode === CONFLICT_EXIT_CODE) return { text: cause.stdout, hasConflict: true };
+    const message = `Cannot merge your edits with diff3, which the package diffutils has: ${cause.reason}`;
+    throw new TrivetError("command-failed", message, { cause });
+  }
 }
 
 /** diff3 would put a marker right behind an unfinished line. */

@@ -46,9 +46,9 @@ export async function refreshServer(server: Server): Promise<Refreshed> {
   const fill = (template = ""): string => fillTemplate(template, server);
   const names = Object.keys(current);
   assertResolved(names);
-  const merges = names.map((name) => ({
+  const merges = await Array.fromAsync(names, async (name) => ({
     name,
-    ...mergeFile(name, fill(recorded[name]), fill(current[name])),
+    ...(await mergeFile(name, fill(recorded[name]), fill(current[name]))),
   }));
 
   // This comes before any change, after which the files would no longer tell which build has written them.
@@ -119,7 +119,7 @@ function assertResolved(names: readonly string[]): void {
   throw new TrivetError("conflict", lines.join("\n"));
 }
 
-function mergeFile(name: string, before: string, release: string): Merged {
+async function mergeFile(name: string, before: string, release: string): Promise<Merged> {
   const yours = readServerFile(name) ?? before;
   if (/^<{7} yours$/m.test(yours))
     throw new TrivetError(
@@ -132,7 +132,7 @@ function mergeFile(name: string, before: string, release: string): Merged {
   const { issued = [], written = [] } = Object.groupBy(blocks, (block) =>
     /^user \S+@\d+\n/.test(block) ? "issued" : "written",
   );
-  const merged = mergeText({ yours: `${written.join("\n\n")}\n`, before, release });
+  const merged = await mergeText({ yours: `${written.join("\n\n")}\n`, before, release });
   return { ...merged, text: merged.text + issued.map((block) => `\n${block}\n`).join("") };
 }
 
