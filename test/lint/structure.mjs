@@ -292,7 +292,7 @@ const FOLDERS = {
   privileged: {
     layers: ["installer", "kubernetes-host", "addons"],
     folders: ["*"],
-    packages: ["node:*", "js-yaml", "lru-cache", "modern-tar", "modern-tar/fs"],
+    packages: ["node:*", "js-yaml", "lru-cache", "modern-tar", "modern-tar/fs", "valibot"],
   },
   cli: {
     layers: [".", "tables", "sql", "verify", "commands", "dev", "doctor"],

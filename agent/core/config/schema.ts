@@ -5,7 +5,7 @@ import { PLAIN_NAME } from "./setting-kind.ts";
 
 /**
  * Each JSON document is described once, by a valibot schema, from which its type is derived. Only optional parts of the agent may import
- * this file, so that the other agents do not load the library.
+ * this file, so that the other agents do not load the library. A format that Trivet both encodes and decodes is a `Codec` instead.
  *
  * A schema's message completes a sentence whose subject is the field, such as "must be a URL". The messages in this file never quote a
  * value, because it may be a secret.
@@ -130,6 +130,11 @@ function findFault(schema: v.GenericSchema, value: unknown): string | undefined 
 export function text(what: string, form: RegExp | ((text: string) => boolean)) {
   const check: v.GenericValidation<string> = form instanceof RegExp ? v.regex(form) : v.check(form);
   return v.message(v.pipe(v.string(), check), `must be ${what}`);
+}
+
+/** JSON text whose value has this `schema`. */
+export function jsonText<Schema extends v.GenericSchema>(schema: Schema) {
+  return v.pipe(v.string(), v.parseJson(undefined, "must be JSON"), schema);
 }
 
 /** A whole number from `min` to `max`, both included. */

@@ -1,7 +1,9 @@
 import { mkdir, mkdtempDisposable, readFile, writeFile } from "node:fs/promises";
 import { join, resolve } from "node:path";
+import * as v from "valibot";
 import { UsageError } from "../../cli/command.ts";
 import { showWhile } from "../../cli/transfer.ts";
+import { jsonText, object, type Parsed, parse } from "../../core/config/schema.ts";
 import { isJsonObject } from "../../platform/encoding/codec.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { Manifest } from "../../protocol/apps/manifest.ts";
@@ -23,8 +25,17 @@ interface Descriptor {
   readonly mediaType: string;
   readonly digest: string;
   readonly size: number;
-  readonly annotations?: Readonly<Record<string, string>>;
 }
+
+/** The two indexes that an archive may have. Go writes an empty list as null. */
+const DOCKER_MANIFEST = jsonText(v.array(object({ RepoTags: v.nullish(v.array(v.string())) })));
+const OCI_NAMES = object({
+  "org.opencontainers.image.ref.name": v.optional(v.string()),
+  "io.containerd.image.name": v.optional(v.string()),
+});
+const OCI_INDEX = jsonText(
+  object({ manifests: v.array(object({ digest: v.string(), annotations: v.optional(OCI_NAMES) })) }),
+);
 
 /** An image in a local archive. `source` is its name for skopeo. */
 interface Archived {
@@ -105,17 +116,22 @@ async function listArchive(relative: string): Promise<readonly Archived[]> {
   const members = await runTool("tar", "-tf", path).catch((error: unknown) =>
     Promise.reject(refuse(messageOf(error))),
   );
-  const read = async (name: string) => {
+  const read = async <Schema extends v.GenericSchema>(
+    name: string,
+    schema: Schema,
+  ): Promise<Parsed<Schema> | null> => {
     const member = members.split(/\r?\n/).find((each) => each.replace(/^\.\//, "") === name);
-    return member === undefined ? null : JSON.parse(await runTool("tar", "-xOf", path, member));
+    if (member === undefined) return null;
+    const text = await runTool("tar", "-xOf", path, member);
+    return parse(schema, text, (faults) => refuse(`in ${name}, ${faults}`));
   };
-  const docker: readonly { readonly RepoTags?: readonly string[] }[] | null = await read("manifest.json");
+  const docker = await read("manifest.json", DOCKER_MANIFEST);
   if (docker !== null)
     return docker.map(({ RepoTags }, nth) => ({
       names: (RepoTags ?? []).map((tag) => normalize(tag).name),
       source: `docker-archive:${path}:@${nth}`,
     }));
-  const index: { readonly manifests: readonly Descriptor[] } | null = await read("index.json");
+  const index = await read("index.json", OCI_INDEX);
   if (index === null) throw refuse("it has no manifest.json or index.json");
   return index.manifests.flatMap(({ digest, annotations = {} }) => {
     const own = annotations["org.opencontainers.image.ref.name"];

@@ -7,6 +7,8 @@ import { isTrivetError, TrivetError } from "../trivet-error.ts";
  * Encodes and decodes one type of value, from a single description. The bytes are CBOR (RFC 8949), and equal values have equal bytes in
  * every process. Values that people or other programs read use JSON instead: see `json`.
  *
+ * Use a codec only for a format that Trivet both writes and reads. To check JSON that it only reads, use `core/config/schema.ts`.
+ *
  * Encoding and decoding both throw `malformed-message` for an invalid value, so no node can write a log entry that others cannot read.
  *
  * Fields and variants are identified by position: a struct is stored as an array, and the variant of a union or `oneOf` as an index. So

@@ -1,7 +1,8 @@
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
 import { finished, PassThrough, type Readable } from "node:stream";
+import * as v from "valibot";
+import { jsonText, parse } from "../../core/config/schema.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { json, list, text } from "../../platform/encoding/codec.ts";
 import { errorTraits } from "../../platform/errors.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -13,7 +14,7 @@ import { withActualVersions } from "./debian-package.ts";
 import type { Installer } from "./installer.ts";
 
 const UPLOAD = /^POST \/artifact\?id=([0-9a-f]{16})&sha256=([0-9a-f]{64})(?:&wanted=([\w.,-]*))?$/;
-const SUCCESSIONS = json(list(text));
+const SUCCESSIONS = jsonText(v.array(v.string()));
 const CONNECTIONS_MAX = 16;
 /** The idle timeout of a connection, so that a stalled upload cannot block the installer. */
 const QUIET_MS_MAX = 60_000;
@@ -55,9 +56,10 @@ export function createInstallerServer(options: InstallerServerOptions): Server {
   };
 
   const replaceKeys = async (request: IncomingMessage): Promise<unknown> => {
-    const offered = SUCCESSIONS.tryDecode(await readLimited(request));
-    if (offered === null)
-      throw new TrivetError("bad-parameter", "The body must be a JSON list of successions.");
+    const refuse = (): Error =>
+      new TrivetError("bad-parameter", "The body must be a JSON list of successions.");
+    const body = await readLimited(request);
+    const offered = parse(SUCCESSIONS, body.toString(), refuse);
     if (await storeSuccessions(trustedKeys, logger, offered))
       logger.log("audit", "Audit: request accepted.", {
         who,

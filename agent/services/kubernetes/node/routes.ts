@@ -1,14 +1,15 @@
+import * as v from "valibot";
+import { jsonText, object, parse } from "../../../core/config/schema.ts";
 import { ADDON_NAMES, type Settings } from "../../../core/config/settings.ts";
 import type { ObjectsService } from "../../../core/datastore/objects-service.ts";
 import type { ServiceRoute } from "../../../core/status/service.ts";
-import { bool, json, literal, object } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { withAddon } from "./addons.ts";
 import { changeRoster } from "./roster.ts";
 import type { SecretKeys } from "./secret-keys.ts";
 import type { Volumes } from "./volumes/volumes.ts";
 
-const ADDON_CHOICE = json(object({ name: literal(ADDON_NAMES), isEnabled: bool }));
+const ADDON_CHOICE = jsonText(object({ name: v.picklist(ADDON_NAMES), isEnabled: v.boolean() }));
 
 /**
  * The HTTP routes behind `trivet addon`, `key export`, `key import` and `volume`. The first three need no API server, so they can repair a
@@ -27,9 +28,9 @@ export function routesOf(
 ): readonly ServiceRoute[] {
   const bodyBytesMax = 16 * 1024;
   const chooseAddon = async (body: Uint8Array): Promise<object> => {
-    const choice = ADDON_CHOICE.tryDecode(body);
-    if (!choice)
-      throw new TrivetError("bad-parameter", `Unknown add-on. Choose one of ${ADDON_NAMES.join(", ")}.`);
+    const refuse = (): Error =>
+      new TrivetError("bad-parameter", `Unknown add-on. Choose one of ${ADDON_NAMES.join(", ")}.`);
+    const choice = parse(ADDON_CHOICE, Buffer.from(body).toString(), refuse);
     if (
       ["load-balancer", "ingress"].includes(choice.name) &&
       choice.isEnabled &&
