@@ -300,6 +300,7 @@ const FOLDERS = {
     ],
     packages: ["node:*", "mqtt-packet", "ws"],
   },
+  "services/start": { folders: ["*"], packages: ["node:*"] },
   services: { folders: ["*"], packages: ["node:*"] },
   privileged: {
     layers: ["installer", "kubernetes-host", "addons"],
