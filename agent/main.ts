@@ -3,6 +3,7 @@ import {
   EXIT_CODE,
   exitCodeOf,
   findCommand,
+  HELP_WORDS,
   type Invocation,
   isForSite,
   parseArguments,
@@ -19,7 +20,7 @@ const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
 async function resolveInvocation(argv: readonly string[]): Promise<Invocation> {
   const [first = ""] = argv;
   const words = VERSION_FLAGS.includes(first) ? ["version", ...argv.slice(1)] : argv;
-  const subcommands = await loadCommands(words[0]);
+  const subcommands = await loadCommands(words.find((word) => !HELP_WORDS.includes(word)));
   return findCommand({ name: "trivet", summary: "", subcommands }, words);
 }
 

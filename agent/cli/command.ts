@@ -118,6 +118,8 @@ function isSiteFlag(word: string): boolean {
   return /^--site(?:=|$)/.test(word);
 }
 
+export const HELP_WORDS: readonly string[] = ["help", "--help", "-h"];
+
 /** Descends from `command` into its subcommands for as long as the words of `argv` match. */
 export function findCommand(
   command: Command | CommandGroup,
@@ -125,7 +127,7 @@ export function findCommand(
   path = command.name,
 ): Invocation {
   const [word = "", ...rest] = argv;
-  if (command.subcommands && ["help", "--help", "-h"].includes(word))
+  if (command.subcommands && HELP_WORDS.includes(word))
     return { ...findCommand(command, rest, path), isHelp: true };
   const subcommand = command.subcommands?.find(({ name }) => name === word);
   if (subcommand) return findCommand(subcommand, rest, `${path} ${word}`);
