@@ -1,14 +1,15 @@
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
+import { type Backup, formatBackupTime } from "../../agent/protocol/backups/backup.ts";
 import { ARCH, makeKubernetesPackage } from "../harness/archives.ts";
 import { KEY_FILE } from "../harness/bundle.ts";
+import { Office } from "../harness/fleet/desk.ts";
 import { pathOf } from "../harness/programs.ts";
 import { DEADLINE_MS } from "../harness/until.ts";
-import { type DebianHost, DebianHosts } from "./hosts/debian-hosts.ts";
+import { type DebianHost, DebianHosts, debian } from "./hosts/debian-hosts.ts";
 import { BUSYBOX, writeBusyboxImage } from "./kubernetes/images.ts";
 import { eventually } from "./kubernetes/shop.ts";
-import { listOf, podOf, podSpecOf } from "./kubernetes/workloads.ts";
 import { buildBoxPackages } from "./release.ts";
 
 /** Resolves with the paths of all three packages: those of the release in `TEST_RELEASE`, or else new ones with this machine's programs. */
@@ -22,33 +23,78 @@ async function findPackages(directory: string): Promise<readonly string[]> {
 // The first run builds a Debian system.
 t.setTimeout(20 * DEADLINE_MS);
 
-t.test("a Debian box with Trivet's packages runs a pod", async (t) => {
-  const directory = t.testdir();
-  const packages = await findPackages(join(directory, "build"));
-  writeBusyboxImage(join(directory, "busybox.tar"));
-  const machines = await DebianHosts.boot(1, "trixie+kubernetes");
-  t.teardown(() => machines.end());
-  const [box] = machines.hosts as [DebianHost];
-  const sh = (script: string) => box.run("sh", "-ec", script);
-  await box.put(join(directory, "busybox.tar"), "root/busybox.tar");
-  await box.write("etc/credstore/trivet-key", readFileSync(KEY_FILE, "utf8"));
-  // Kubernetes 1.35 turns this gate on.
-  for (const name of ["kube-apiserver", "kubelet"])
-    await box.write(`etc/default/trivet-${name}`, "MORE_FLAGS=--feature-gates=ImageVolume=true\n");
+/** An app with one volume. An image volume needs containerd 2. */
+const NOTES = `apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: { name: data }
+spec: { accessModes: [ReadWriteOnce], resources: { requests: { storage: 1Mi } } }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: { name: notes }
+spec:
+  selector: { matchLabels: { app: notes } }
+  template:
+    metadata: { labels: { app: notes } }
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers:
+        - name: notes
+          image: shop.example/notes:1
+          command: [sh, -c, "/image/bin/echo hello from a pod; sleep 3600"]
+          volumeMounts: [{ name: data, mountPath: /data }, { name: image, mountPath: /image }]
+      volumes:
+        - { name: data, persistentVolumeClaim: { claimName: data } }
+        - { name: image, image: { reference: "${BUSYBOX}" } }
+`;
 
-  await box.install(...packages);
-  await sh("trivet status --wait kubernetes --timeout 4m");
-  t.equal(await sh("wg show trivet-wg listen-port"), "6445\n");
-  await sh("trivet image import /root/busybox.tar");
-  // An image volume needs containerd 2.
-  const volumes = [{ name: "image", image: { reference: BUSYBOX } }];
-  const mounts = { volumeMounts: [{ name: "image", mountPath: "/image" }] };
-  const spec = podSpecOf("/image/bin/echo hello from a pod", mounts, { volumes, restartPolicy: "Never" });
-  await box.write("root/hello.json", listOf(podOf("hello", spec)));
-  await eventually("the pod is accepted", () => sh("trivet kubectl apply -f /root/hello.json"));
-  const log = await eventually(
-    "the pod has run",
-    async () => (await sh("trivet kubectl logs hello")) || null,
-  );
-  t.equal(log, "hello from a pod\n");
-});
+t.test(
+  "a Debian box with Trivet's packages runs an app from head office, and restores its volume",
+  async (t) => {
+    const packages = await findPackages(join(t.testdir(), "build"));
+    const system = await debian("trixie+kubernetes");
+    // Head office only borrows the second machine's network.
+    const machines = await DebianHosts.create([system, system]);
+    t.teardown(() => machines.end());
+    const [box, { place }] = machines.hosts as [DebianHost, DebianHost];
+    const office = await Office.openAt(t, { ...place, timeoutMs: 4 * DEADLINE_MS }, "0421");
+    await office.server.startRegistry();
+    await box.boot();
+    const sh = (script: string) => box.run("sh", "-ec", script);
+    await box.write("etc/credstore/trivet-key", readFileSync(KEY_FILE, "utf8"));
+    await box.write("etc/credstore/trivet-site", await office.read("secrets/0421.site"));
+    await box.put(office.path("secrets/artifact.key.pem"), "root/artifact.key.pem");
+    writeBusyboxImage(box.pathOf("root/busybox.tar"));
+    // Kubernetes 1.35 turns this gate on.
+    for (const name of ["kube-apiserver", "kubelet"])
+      await box.write(`etc/default/trivet-${name}`, "MORE_FLAGS=--feature-gates=ImageVolume=true\n");
+
+    await box.install(...packages);
+    await sh("install -m 644 /root/artifact.key.pem /etc/trivet/artifact-keys");
+    await sh("trivet status --wait kubernetes --timeout 4m");
+    t.equal(await sh("wg show trivet-wg listen-port"), "6445\n");
+    await sh("trivet image import /root/busybox.tar");
+
+    await office.until("fleet status 0421", /boxes +1\n/);
+    writeBusyboxImage(office.path("notes.tar"), "shop.example/notes:1", "1");
+    await office.write({ "notes.yaml": NOTES });
+    await office.run("app deploy notes.yaml notes.tar --steps=100 --soak=0s");
+    await office.until("app status notes", /^0421 +ready +1/m);
+    const kubectl = (command: string) => sh(`trivet kubectl --namespace=notes ${command}`);
+    const inPod = (script: string) =>
+      eventually(script, () => kubectl(`exec deployment/notes -- sh -c '${script}'`));
+    t.equal(
+      await eventually("its log", async () => (await kubectl("logs deployment/notes")) || null),
+      "hello from a pod\n",
+    );
+
+    await inPod("echo before > /data/note");
+    await sh("trivet backup create");
+    const { backups } = JSON.parse(await sh("trivet backup list --json")) as { backups: readonly Backup[] };
+    const backup = backups.findLast(({ parts }) => parts.some(({ claim }) => claim === "notes/data"));
+    await inPod("echo after > /data/note");
+    await sh(`trivet restore ${formatBackupTime(backup?.arrivedMs ?? 0)} --app notes --yes`);
+    t.equal(await inPod("cat /data/note"), "before\n");
+    await office.until("--site 0421 volume list", /pvc-\S+ +set aside/);
+  },
+);
