@@ -1,9 +1,9 @@
 import { t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { seededRng } from "../../harness/rng.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 /**
  * A shop sells, purges, copies its sales to new rows, and restores backups. Whatever the order, head office must have each sale and each

@@ -3,7 +3,7 @@ import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import type { Answer } from "../../../agent/server/database/rows/doubles.ts";
 import { series } from "../../harness/fleet/company.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 const SALE = "CREATE TABLE sale (id INTEGER PRIMARY KEY, cents INT)";
 const LINE =

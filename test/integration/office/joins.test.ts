@@ -3,7 +3,7 @@ import { type Test, t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { series } from "../../harness/fleet/company.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 const INVOICE = "CREATE TABLE invoice (invoiceid INTEGER PRIMARY KEY, total INTEGER)";
 const LINE =

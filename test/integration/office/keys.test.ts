@@ -1,9 +1,9 @@
 import { type Test, t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { type Rng, seededRng } from "../../harness/rng.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 const TYPES = ["", "BINARY(16)", "UUID", "TEXT", "BLOB", "INT", "REAL", "DECIMAL"];
 /** A key that is no such value, or a second form of one, is a problem of the site in PostgreSQL. All other keys must still join. */

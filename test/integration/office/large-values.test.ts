@@ -1,7 +1,7 @@
 import { type Test, t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 const SQLITE_PHOTO = "nullif(lower(hex(photo)), '')";
 

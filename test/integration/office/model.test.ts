@@ -3,9 +3,9 @@ import { t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { CAPTURED, COLUMNS, KEPT, ShopModel, type World } from "../../harness/fleet/shop-model.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { seededRng } from "../../harness/rng.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 /** The walk of `ShopModel` in one process. A seed also decides where batches end, when snapshots run, and whether work is interrupted. */
 const STEPS = parameter("STEPS", 100);

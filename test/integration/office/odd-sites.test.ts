@@ -5,8 +5,8 @@ import { systemClock } from "../../../agent/platform/clock.ts";
 import type { Batch, Receipt } from "../../../agent/protocol/link/private-message.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { changesOf } from "../../harness/fleet/thief.ts";
-import { openDatabases } from "../../harness/fleet/wired-site.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
+import { openDatabases } from "./wired-site.ts";
 
 /** Batches that no test can get from a healthy agent: those of a hostile site, a replaying broker, and a site that has lost messages. */
 

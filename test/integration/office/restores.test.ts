@@ -1,7 +1,7 @@
 import { t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 for (const [engine, database] of Object.entries(await openDatabases(t)))
   await t.test(engine, async (t) => {

@@ -3,7 +3,7 @@ import { systemClock } from "../../../agent/platform/clock.ts";
 import { DAY_MS } from "../../../agent/server/database/history.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { changesOf } from "../../harness/fleet/thief.ts";
-import { openDatabases } from "../../harness/fleet/wired-site.ts";
+import { openDatabases } from "./wired-site.ts";
 
 const USUAL = { timeline: "a", ancestors: [], previous: null, isPartial: false, backlog: 0, keepPurged: [] };
 const RESET = { op: "reset", columns: [{ name: "id", type: "INTEGER" }], key: ["id"] };

@@ -9,8 +9,8 @@ import { maybeMoveFile } from "../../../agent/server/collector/move-file.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { openSqliteFile } from "../../../agent/server/database/sqlite-file.ts";
 import { series } from "../../harness/fleet/company.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
 import { pathOf } from "../../harness/programs.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 await t.test("another program sees whole transactions, and delays no commit", async (t) => {
   const path = join(t.testdir(), "head-office.db");

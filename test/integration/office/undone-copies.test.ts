@@ -2,7 +2,7 @@ import { type Test, t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import type { Answer } from "../../../agent/server/database/rows/doubles.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 const TABLES = ["sale", "line"];
 const SCHEMA = [

@@ -12,11 +12,11 @@ import type { Answer } from "../../../agent/server/database/rows/doubles.ts";
 import { problemOf, SiteStream } from "../../../agent/server/database/site-stream.ts";
 import { openSqliteFile } from "../../../agent/server/database/sqlite-file.ts";
 import { ValueReader } from "../../../agent/services/fleet/value-reader.ts";
-import { Postgres } from "../postgres.ts";
-import { load } from "../store/load-database.ts";
-import { batchOf, commandEntry, StoreNode, sqlWrite, timeOf } from "../store/store-node.ts";
-import { messagesOf, scan, streamEntry } from "../store/stream-node.ts";
-import { DEADLINE_MS } from "../until.ts";
+import { Postgres } from "../../harness/postgres.ts";
+import { load } from "../../harness/store/load-database.ts";
+import { batchOf, commandEntry, StoreNode, sqlWrite, timeOf } from "../../harness/store/store-node.ts";
+import { messagesOf, scan, streamEntry } from "../../harness/store/stream-node.ts";
+import { DEADLINE_MS } from "../../harness/until.ts";
 
 /** Opens an empty database of each kind for head office. */
 export async function openDatabases(t: Test): Promise<Readonly<Record<"PostgreSQL" | "SQLite", Database>>> {
