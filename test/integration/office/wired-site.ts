@@ -1,5 +1,4 @@
-import { chmod, mkdtemp, rm } from "node:fs/promises";
-import { tmpdir } from "node:os";
+import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import type { Test } from "tap";
 import { STREAM_LIMITS } from "../../../agent/core/store/data/limits.ts";
@@ -14,14 +13,15 @@ import { openSqliteFile } from "../../../agent/server/database/sqlite-file.ts";
 import { ValueReader } from "../../../agent/services/fleet/value-reader.ts";
 import { Postgres } from "../../harness/postgres.ts";
 import { load } from "../../harness/store/load-database.ts";
-import { batchOf, commandEntry, StoreNode, sqlWrite, timeOf } from "../../harness/store/store-node.ts";
+import { runQuery } from "../../harness/store/query.ts";
+import { batchOf, commandEntry, entry, sqlWrite, statement, timeOf } from "../../harness/store/store-node.ts";
 import { messagesOf, scan, streamEntry } from "../../harness/store/stream-node.ts";
-import { DEADLINE_MS } from "../../harness/until.ts";
+import { createScratchDirectory } from "./scratch-directory.ts";
+import { SiteStore } from "./site-store.ts";
 
 /** Opens an empty database of each kind for head office. */
 export async function openDatabases(t: Test): Promise<Readonly<Record<"PostgreSQL" | "SQLite", Database>>> {
-  const directory = await mkdtemp(join(tmpdir(), "trivet-database-"));
-  await chmod(directory, 0o755);
+  const directory = createScratchDirectory("trivet-database-");
   const postgres = await Postgres.start(join(directory, "postgres"));
   t.teardown(() => postgres.kill("SIGQUIT").then(() => rm(directory, { recursive: true, maxRetries: 10 })));
   return {
@@ -45,17 +45,17 @@ export class WiredSite {
   /** The bytes of large values that have travelled. */
   valueBytes = 0;
   readonly #values: ValueReader;
-  readonly #node: StoreNode;
+  readonly #node: SiteStore;
   office: OfficeStore;
   #sent = 0;
   #receipt = STORED;
 
-  private constructor(site: string, node: StoreNode, office: OfficeStore) {
+  private constructor(site: string, node: SiteStore, office: OfficeStore) {
     this.site = site;
     this.#node = node;
     this.office = office;
     this.#values = new ValueReader({
-      query: (query) => node.store.query(query, { timeoutMs: DEADLINE_MS }),
+      query: (query) => node.store.query(query),
     });
   }
 
@@ -65,7 +65,7 @@ export class WiredSite {
     site: string,
     tables: readonly string[],
   ): Promise<WiredSite> {
-    const node = await StoreNode.create();
+    const node = new SiteStore();
     t.teardown(() => node.remove());
     await node.applyNext((index) => ({ index, term: 1, command: null, configuration: Buffer.from(site) }));
     const wired = new WiredSite(site, node, office);
@@ -98,7 +98,8 @@ export class WiredSite {
 
   /** Runs the statements as one transaction. */
   async execute(...statements: readonly string[]): Promise<void> {
-    const failure = (await this.#node.execute(statements, true)).find(({ kind }) => kind === "error");
+    const results = await this.#node.applyNext((index) => entry(index, statements, true));
+    const failure = results.find(({ kind }) => kind === "error");
     if (failure) throw new Error(`${statements.join("; ")}: ${JSON.stringify(failure)}`);
   }
 
@@ -110,8 +111,7 @@ export class WiredSite {
 
   /** Resolves with a function that restores the backup. */
   async backUp(): Promise<() => Promise<void>> {
-    const path = join(await mkdtemp(join(this.#node.directory, "backup-")), "backup.db");
-    await this.#node.store.backUp(path, { format: "database", leaveBytes: 0 });
+    const path = this.#node.backUp();
     return async () => void (await load(this.#node, path));
   }
 
@@ -123,7 +123,9 @@ export class WiredSite {
 
   /** Like `rows`, but queries the site. */
   async ownRows(sql: string): Promise<readonly string[]> {
-    return (await this.#node.rows(sql)).map((row) => row.map((cell) => cell ?? "-").join(" "));
+    const [result] = await runQuery(this.#node.store, [statement(sql)], undefined);
+    if (result?.kind !== "rows") throw new Error(`${sql}: ${JSON.stringify(result)}`);
+    return result.values.map((row) => row.map((cell) => cell ?? "-").join(" "));
   }
 
   /** Makes the unsent messages vanish, as an overflow of the stream does. */
@@ -202,6 +204,6 @@ export class WiredSite {
   }
 
   #progress() {
-    return this.#node.store.readState({ kind: "progress" }, { timeoutMs: DEADLINE_MS });
+    return this.#node.store.readState({ kind: "progress" });
   }
 }
