@@ -1,5 +1,3 @@
-import type { Transaction } from "../database.ts";
-import { PAGE_ROWS } from "../history.ts";
 import {
   forgetCopy,
   hasOriginalWithin,
@@ -12,8 +10,16 @@ import {
   positionOf,
 } from "./doubles.ts";
 import { type FleetTable, IS_CURRENT } from "./fleet-table.ts";
-import type { Job, RowPlace } from "./job.ts";
-import { ownOf, toEntry } from "./renumbered.ts";
+import type { Job } from "./job.ts";
+import {
+  deleteAllEntries,
+  deleteEntries,
+  listEntries,
+  pairOff,
+  type Role,
+  toEntry,
+  toEntryCells,
+} from "./pairs.ts";
 import type { Source } from "./source.ts";
 import type { StoredRow } from "./stored-row.ts";
 
@@ -33,14 +39,16 @@ interface Arrivals {
 
 /** Call this at the end of a snapshot, once the rows that it did not have are purged. */
 export async function markArrivals(
-  transaction: Transaction,
   table: FleetTable,
   source: Source,
   arrivals: Arrivals,
   job: Job,
 ): Promise<void> {
   const { addedSince, restoredAt } = arrivals;
-  const entries = new Entries(transaction, table, source);
+  const addEntries = (role: Role, rows: readonly StoredRow[]): Promise<void> =>
+    table.addEntries(rows.map((row) => toEntryCells(source, toEntry(role, source, row))));
+  const hasEntries = async (role: Role): Promise<boolean> =>
+    (await listEntries(table.transaction, source, role, 1)).length > 0;
   const mayBeSuspect = suspectsOf(source, restoredAt);
   const isSuspect = (row: StoredRow): boolean => {
     // A row that has just lost its mark cannot take it over itself, unless the site has copied it once more.
@@ -49,31 +57,31 @@ export async function markArrivals(
   };
 
   await table.visit(job, "suspects", source, mayBeSuspect, (rows) =>
-    entries.add("suspect", rows.filter(isSuspect)),
+    addEntries("suspect", rows.filter(isSuspect)),
   );
   // This saves a table's first snapshot a pass over all of its rows.
-  if (!(await entries.has("suspect")) && !(await entries.has("arrival"))) return;
+  if (!(await hasEntries("suspect")) && !(await hasEntries("arrival"))) return;
 
   const mayHaveArrived = `(_exact = 0 AND _born >= ${addedSince}) OR _events LIKE '%returned%'`;
   await table.visit(job, "arrivals", source, mayHaveArrived, async (rows) => {
     const returned = rows.filter((row) => hasReturnedSince(addedSince, row));
     // A row that has marked a tombstone with its key is a copy already.
     const added = rows.filter((row) => row.born >= addedSince && !row.isExact && !isCopy(row));
-    await entries.add("arrival", [...returned, ...added]);
+    await addEntries("arrival", [...returned, ...added]);
     await table.write(added.map(noteCopyOfAny));
   });
 
   if (job.begin("pair") !== null)
-    while (await markPairs(entries, table, source)) if (job.maybeInterrupt("pair")) return;
+    while (await pairSuspects(table, source)) if (job.maybeInterrupt("pair")) return;
 
-  if (await entries.has("arrival"))
+  if (await hasEntries("arrival"))
     await table.rewrite(job, "guess", source, mayBeSuspect, (row) => {
       if (!isSuspect(row)) return null;
       const position = markPositionOf(source, row);
       source.onGuessed(position);
       return markDouble(row, position);
     });
-  if (!job.isInterrupted) await entries.clear();
+  if (!job.isInterrupted) await deleteAllEntries(table.transaction, source, "arrival");
 }
 
 /** Returns a condition that includes all suspects. `mayBeCopy` has the rest of it. */
@@ -99,83 +107,24 @@ function markPositionOf({ position, transaction, history }: Source, row: StoredR
 }
 
 /** Gives each suspect of one page an arrival, if there is one. Resolves with false if no suspect was left. */
-async function markPairs(entries: Entries, table: FleetTable, source: Source): Promise<boolean> {
-  const suspects = await entries.takeSuspects();
-  // Of several rows that are alike, a copy usually keeps the order.
-  const pairs: (readonly [suspect: RowPlace, arrival: RowPlace])[] = [];
-  for (const [digest, places] of suspects) {
-    const arrivals = await entries.takeArrivals(digest, places.length);
-    for (const [nth, suspect] of places.entries()) {
-      const arrival = arrivals[nth];
-      if (arrival) pairs.push([suspect, arrival]);
-    }
-  }
-  const found = await table.readAt(source.site, pairs.flat());
-  const rows = new Map(found.map((row) => [row.born, row]));
-  for (const [[, suspectBorn], [, arrivalBorn]] of pairs) {
-    const suspect = rows.get(suspectBorn);
-    if (suspect === undefined) continue;
-    rows.set(suspectBorn, markDouble(suspect, markPositionOf(source, suspect)));
-    const arrival = rows.get(arrivalBorn);
-    if (arrival && positionOf(arrival, "returned") === undefined)
-      rows.set(arrivalBorn, noteCopy(forgetCopy(arrival), suspect));
-  }
-  await table.write([...rows.values()]);
-  return suspects.size > 0;
+async function pairSuspects(table: FleetTable, source: Source): Promise<boolean> {
+  const suspects = await listEntries(table.transaction, source, "suspect");
+  const used = await pairOff(table, source, suspects, {
+    copyRole: "arrival",
+    isCopyYounger: false,
+    judge: (suspect, arrival) => ({
+      usesUp: "both",
+      changed: suspect ? markPair(source, suspect, arrival) : [],
+    }),
+  });
+  await deleteEntries(table.transaction, source, new Set(suspects).difference(used));
+  return suspects.length > 0;
 }
 
-type Role = "suspect" | "arrival";
-
-/** The suspects and arrivals of one snapshot, by a digest of their values. They are in `trivet_purge`, because the work may take many slices. */
-class Entries {
-  readonly #transaction: Transaction;
-  readonly #table: FleetTable;
-  readonly #source: Source;
-
-  constructor(transaction: Transaction, table: FleetTable, source: Source) {
-    this.#transaction = transaction;
-    this.#table = table;
-    this.#source = source;
-  }
-
-  add(role: Role, rows: readonly StoredRow[]): Promise<void> {
-    return this.#table.addEntries(rows.map((row) => toEntry(role, this.#source, row)));
-  }
-
-  async has(role: Role): Promise<boolean> {
-    const found = await this.#transaction.query(
-      `SELECT 1 FROM trivet_purge WHERE ${this.#isOf(role)} LIMIT 1`,
-    );
-    return found.length > 0;
-  }
-
-  /** Removes a page of suspects. Resolves with their places by digest, oldest first. */
-  async takeSuspects(): Promise<ReadonlyMap<string, readonly RowPlace[]>> {
-    const taken = await this.#take(this.#isOf("suspect"), PAGE_ROWS);
-    const groups = Map.groupBy(taken, ({ digest }) => digest);
-    return new Map(groups.entries().map(([digest, group]) => [digest, group.map(({ place }) => place)]));
-  }
-
-  async takeArrivals(digest: string, countMax: number): Promise<readonly RowPlace[]> {
-    const taken = await this.#take(`${this.#isOf("arrival")} AND digest = '${digest}'`, countMax);
-    return taken.map(({ place }) => place);
-  }
-
-  async clear(): Promise<void> {
-    await this.#transaction.query(`DELETE FROM trivet_purge WHERE ${this.#isOf("arrival")}`);
-  }
-
-  async #take(condition: string, countMax: number): Promise<readonly { digest: string; place: RowPlace }[]> {
-    const first = `SELECT site, name, began, digest, op, born FROM trivet_purge WHERE ${condition} ORDER BY digest, born LIMIT ${countMax}`;
-    const deleted = await this.#transaction.query(
-      `DELETE FROM trivet_purge WHERE (site, name, began, digest, op, born) IN (${first}) RETURNING digest, key, born`,
-    );
-    return deleted
-      .map(([digest, key, born]) => ({ digest: `${digest}`, place: [`${key}`, Number(born)] as const }))
-      .toSorted((one, other) => one.place[1] - other.place[1]);
-  }
-
-  #isOf(role: Role): string {
-    return `${ownOf(this.#source)} AND op = '${role}'`;
-  }
+function markPair(source: Source, suspect: StoredRow, arrival: StoredRow | undefined): readonly StoredRow[] {
+  const marked = markDouble(suspect, markPositionOf(source, suspect));
+  if (arrival === undefined || positionOf(arrival, "returned") !== undefined) return [marked];
+  // A row that has come and gone within the snapshot may be its own arrival.
+  if (arrival.born === suspect.born) return [noteCopy(forgetCopy(marked), suspect)];
+  return [marked, noteCopy(forgetCopy(arrival), suspect)];
 }

@@ -24,7 +24,8 @@ import {
   omittedSize,
   toWishes,
 } from "./omitted.ts";
-import { addEntries, forgetEarlierEntries, hasEntry, markPairs, toEntries } from "./renumbered.ts";
+import { addEntries, deleteEarlierEntries, hasEntry, toEntryCells } from "./pairs.ts";
+import { markPairs, toEntries } from "./renumbered.ts";
 import { isRichType } from "./rich-types.ts";
 import { decodeVersion, encodeVersion, fromCells, type TypedColumns, toCells } from "./row-cells.ts";
 import { RowSet } from "./row-set.ts";
@@ -69,8 +70,8 @@ export class FleetTable {
   /** The name as SQL. */
   readonly sqlName: string;
   readonly name: string;
+  readonly transaction: Transaction;
   readonly #writing: Writing;
-  readonly #transaction: Transaction;
   /** The sites' columns. One whose type a person has changed to something unknown is null, and is treated as if it were missing. */
   readonly #columns: Map<string, ColumnType | null>;
   /** The number of the sites' columns that the table was created with. They come before the collector's own. */
@@ -83,7 +84,7 @@ export class FleetTable {
     this.sqlName = quoteName(name);
     this.name = name;
     this.#writing = writing;
-    this.#transaction = writing.transaction;
+    this.transaction = writing.transaction;
     this.#columns = new Map([...columns].filter(([column]) => !Object.hasOwn(OWN_COLUMNS, column)));
     this.#firstCount = [...columns.keys()].indexOf("gone_at") - 1;
   }
@@ -149,8 +150,8 @@ export class FleetTable {
 
   /** Adds the `columns` that the table lacks, but at most `countMax`. Resolves with the number that it has added. */
   async addColumns(columns: readonly Column[], countMax: number, job: Job): Promise<number> {
-    const { addColumn, lockSchema, columnsOf } = this.#transaction;
-    const { types } = this.#transaction.dialect;
+    const { addColumn, lockSchema, columnsOf } = this.transaction;
+    const { types } = this.transaction.dialect;
     const isMissing = (column: Column): boolean => !this.#columns.has(columnNameOf(column.name));
     if (countMax <= 0 || !columns.some(isMissing)) return 0;
     await this.flush();
@@ -201,7 +202,7 @@ export class FleetTable {
       isCurrent(row) && !row.isDeleted ? toWishes(source, change, row, (column) => this.typeOf(column)) : [],
     );
     for (const wish of wishes) this.#writing.onWritten(`${wish[0]}`, wish);
-    await addWishes(this.#transaction, wishes);
+    await addWishes(this.transaction, wishes);
     await this.#markRenumbered(rows);
     for (const source of lastOfEachSite(changes.map(({ source }) => source))) {
       await this.#checkRichKeys(source);
@@ -214,8 +215,8 @@ export class FleetTable {
     if (!source.keepsPurged || source.transaction === source.position) return;
     await this.visit(job, "digest", source, hasEntry(source), async (rows) => {
       const entries = rows.flatMap((row) => toEntries(isCurrent(row) ? "insert" : "purge", [source, row]));
-      await this.addEntries(entries);
-      await markPairs(this.#transaction, this, source, entries);
+      await this.addEntries(entries.map((entry) => toEntryCells(source, entry)));
+      await markPairs(this, source, entries);
     });
   }
 
@@ -240,13 +241,13 @@ export class FleetTable {
     // This stays within one step, because each step begins with a scan of the site's rows.
     for (let page = 0; ; page++) {
       if (page === RESTORED_PAGES) return true;
-      const versions = await takeRowsAt(this.#transaction, site, this.name, time);
+      const versions = await takeRowsAt(this.transaction, site, this.name, time);
       if (versions === null) break;
       await this.put(versions.map(decodeVersion));
     }
     for (let count = 0; ; count++) {
       if (count === RESTORED_VALUES) return true;
-      const old = await takeOldValue(this.#transaction, site, this.name, time);
+      const old = await takeOldValue(this.transaction, site, this.name, time);
       if (old === null) break;
       await this.setCell({ site, onMisfit: () => undefined }, old.place, old.column, old.value);
     }
@@ -290,7 +291,7 @@ export class FleetTable {
     start: RowPlace = ["", 0],
   ): AsyncGenerator<readonly StoredRow[]> {
     for (let [key, born] = start; ;) {
-      const found = await this.#transaction.query(
+      const found = await this.transaction.query(
         `SELECT ${this.#selection} FROM ${this.sqlName} AS t WHERE site = ${quoteText(site)} AND (_key, _born) > (${quoteText(key)}, ${born})
           AND (${condition}) ORDER BY t._key, t._born LIMIT ${PAGE_ROWS}`,
       );
@@ -304,7 +305,7 @@ export class FleetTable {
 
   /** Reads those of the site's rows at `places` that exist. */
   async readAt(site: string, places: readonly RowPlace[]): Promise<readonly StoredRow[]> {
-    const found = await this.#transaction.queryEach(
+    const found = await this.transaction.queryEach(
       (v) =>
         `SELECT ${this.#selection} FROM ${v} JOIN ${this.sqlName} AS t ON t.site = v.c0 AND t._key = v.c1 AND t._born = v.c2`,
       ["text", "text", "integer"],
@@ -318,7 +319,7 @@ export class FleetTable {
     const replaced = rows.flatMap(({ stored }) => stored ?? []);
     const versions = replaced.map((row) => ({ ...row, name: this.name, content: encodeVersion(row) }));
     for (const { site, content } of versions) onWritten(site, [content]);
-    await addHistory(this.#transaction, versions, now);
+    await addHistory(this.transaction, versions, now);
     await this.#keepUndone(rows);
     await this.#keepReplacedValues(rows);
     for (const row of rows) {
@@ -327,7 +328,7 @@ export class FleetTable {
       if (change !== 0) this.#sourceOf(row).onDoubles(change, row);
       this.#sourceOf(row).onWritten(row);
     }
-    await this.#transaction.queryEach(
+    await this.transaction.queryEach(
       (v) => `DELETE FROM ${this.sqlName} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
       ["text", "text", "integer"],
       rows.flatMap(({ site, key, born, isDeleted, stored }) =>
@@ -343,7 +344,7 @@ export class FleetTable {
   async hasCell(site: string, place: RowPlace, column: string): Promise<boolean> {
     if (!this.typeOf(column)) return false;
     const sql = `SELECT 1 FROM ${this.sqlName} WHERE ${isAt(site, place)} AND ${quoteName(column)} IS NOT NULL`;
-    return (await this.#transaction.query(sql)).length > 0;
+    return (await this.transaction.query(sql)).length > 0;
   }
 
   /** Call this before the large values in this column of these rows are replaced. See `old-values.ts`. */
@@ -354,7 +355,7 @@ export class FleetTable {
     const type = this.typeOf(column);
     if (type === null) return;
     const { now, onWritten } = this.#writing;
-    const kept = await keepOldValues(this.#transaction, { name: this.name, column, type }, rows, now);
+    const kept = await keepOldValues(this.transaction, { name: this.name, column, type }, rows, now);
     for (const [site, length] of kept) onWritten(site, [{ length }]);
   }
 
@@ -369,7 +370,7 @@ export class FleetTable {
     const cell = type && (toCell(value, type) ?? approximate(value, type));
     if (cell === null) onMisfit(column);
     if (type === null) return;
-    await this.#transaction.queryEach(
+    await this.transaction.queryEach(
       (v) =>
         `UPDATE ${this.sqlName} AS t SET ${quoteName(column)} = v.c0 FROM ${v} WHERE ${isAt(site, place)} AND ${isOmittedIn("t", column)}`,
       [type],
@@ -381,7 +382,7 @@ export class FleetTable {
   index(rows: readonly StoredRow[]): Promise<void> {
     const entries = rows.flatMap((row) => referencesOf(this.#sourceOf(row), row));
     for (const entry of entries) this.#writing.onWritten(`${entry[0]}`, entry);
-    return addReferences(this.#transaction, entries);
+    return addReferences(this.transaction, entries);
   }
 
   /** The site cannot correct a row that it no longer has. So for such a `former` row, only a value that another type would show counts. */
@@ -434,7 +435,7 @@ export class FleetTable {
   /** Deletes a step's share of the rows that meet `condition` and were stored since `time`. Resolves with true if more may be left. */
   async #deleteSome(site: string, time: string, condition: string): Promise<boolean> {
     const newer = `SELECT site, _key, _born FROM ${this.sqlName} WHERE site = ${quoteText(site)} AND _stored_at >= '${time}' AND ${condition}`;
-    const deleted = await this.#transaction.query(
+    const deleted = await this.transaction.query(
       `DELETE FROM ${this.sqlName} WHERE (site, _key, _born) IN (${newer} LIMIT ${DELETED_ROWS}) RETURNING 1`,
     );
     return deleted.length === DELETED_ROWS;
@@ -461,7 +462,7 @@ export class FleetTable {
 
   /** Call this once the rows are written. It removes large values that are outdated, and stops waiting for those that the site no longer has. */
   async #followLargeValues(rows: readonly StoredRow[]): Promise<void> {
-    const { queryEach } = this.#transaction;
+    const { queryEach } = this.transaction;
     const columnsOf = (row: StoredRow) =>
       new Set([...omittedIn(row), ...(row.stored ? omittedIn(row.stored) : [])]);
     const values = rows.flatMap((row) => [...columnsOf(row)].map((column) => ({ row, column })));
@@ -471,7 +472,7 @@ export class FleetTable {
       const isKept = (row: StoredRow): boolean => !row.isDeleted && sizeIn(row) !== null;
       const ended = all.filter((row) => !isKept(row) || !isCurrent(row));
       await forgetValues(
-        this.#transaction,
+        this.transaction,
         ended.map((row) => [row.site, this.#sourceOf(row).table, `${row.born}`, column]),
       );
       if (!this.typeOf(column)) continue;
@@ -507,22 +508,24 @@ export class FleetTable {
     for (const group of transactions.values()) {
       const last = group.at(-1)?.source;
       const entries = group.flatMap((change) => change.entries);
-      if (last && (last.followsPurge || purging.has(last))) {
-        await this.addEntries(entries);
-        await markPairs(this.#transaction, this, last, entries);
-      } else if (last && latest.includes(last)) {
+      if (last === undefined) continue;
+      const cells = entries.map((entry) => toEntryCells(last, entry));
+      if (last.followsPurge || purging.has(last)) {
+        await this.addEntries(cells);
+        await markPairs(this, last, entries);
+      } else if (latest.includes(last)) {
         // Most transactions only insert. Of those, only a site's latest can still go on to purge.
-        unpaired.push(...entries);
+        unpaired.push(...cells);
       }
     }
     await this.addEntries(unpaired);
-    await forgetEarlierEntries(this.#transaction, latest);
+    await deleteEarlierEntries(this.transaction, latest);
   }
 
   /** Writes to `trivet_purge`. */
   addEntries(entries: readonly Cells[]): Promise<void> {
     for (const entry of entries) this.#writing.onWritten(`${entry[0]}`, entry);
-    return addEntries(this.#transaction, entries);
+    return addEntries(this.transaction, entries);
   }
 
   /** A restore may bring back a parent that head office has deleted. Its key may have meant another row since, whose children are kept. */
@@ -530,7 +533,7 @@ export class FleetTable {
     const { site, table, relations, isRestoring, keepsPurged, isPublished } = source;
     if (!isRestoring || keepsPurged || isPublished || relations.to(table).length === 0) return;
     const restored = added.flatMap(([, row]) => (row.site === site && !row.isExact ? row : []));
-    if (await hasLaterReferrer(this.#transaction, source, restored)) source.onAmbiguous();
+    if (await hasLaterReferrer(this.transaction, source, restored)) source.onAmbiguous();
   }
 
   /** PostgreSQL stores all ways to write one time, boolean or JSON alike, and these types have no spare values for a substitute. */
@@ -539,7 +542,7 @@ export class FleetTable {
     if (relations.to(table).length === 0 || types.includes(null)) return;
     if (!types.some((type) => type && isRichType(type))) return;
     const names = layout.key.map(quoteName);
-    const found = await this.#transaction.query(
+    const found = await this.transaction.query(
       `SELECT 1 FROM ${this.sqlName} WHERE site = ${quoteText(site)} AND ${IS_CURRENT} AND (${names}) IS NOT NULL
         GROUP BY ${names} HAVING count(*) > 1 LIMIT 1`,
     );
@@ -548,7 +551,7 @@ export class FleetTable {
 
   /** Reads the rows with these keys that a message may refer to, or displace. */
   async #load(keys: readonly (readonly [site: string, key: string])[]): Promise<readonly StoredRow[]> {
-    const found = await this.#transaction.queryEach(
+    const found = await this.transaction.queryEach(
       (v) => `SELECT ${this.#selection} FROM ${v} JOIN ${this.sqlName} AS t ON t.site = v.c0 AND t._key = v.c1
         WHERE t._displaced IS NULL OR (t.gone_at IS NOT NULL AND t._exact = 0)`,
       ["text", "text"],
@@ -565,7 +568,7 @@ export class FleetTable {
       this.#writing.onWritten(row.site, entry);
       entries.push(entry);
     }
-    await addUndone(this.#transaction, entries);
+    await addUndone(this.transaction, entries);
   }
 
   /** Stores the rows as they are, without any history. */
@@ -580,7 +583,7 @@ export class FleetTable {
       return `${cell} = ${large.has(name) ? kept : `excluded.${cell}`}`;
     });
     // Without `WHERE true`, SQLite would parse `ON` as part of a join. The alias lets a table be called `excluded`.
-    await this.#transaction.queryEach(
+    await this.transaction.queryEach(
       (v) => `INSERT INTO ${this.sqlName} AS t (${names}) SELECT * FROM ${v} WHERE true
         ON CONFLICT (site, _key, _born) DO UPDATE SET ${updates}`,
       all.map(([, type]) => type),

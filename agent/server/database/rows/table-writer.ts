@@ -239,7 +239,7 @@ export class TableWriter {
     // If some rows have come and others have left without a message, they may be the same rows under other keys.
     const { addedSince } = state;
     if (addedSince !== undefined && (keepsPurged || hasUndoneKey))
-      await markArrivals(this.#tables.transaction, table, atReset, { addedSince, restoredAt }, job);
+      await markArrivals(table, atReset, { addedSince, restoredAt }, job);
     await refit(table, source, job);
     if (job.isInterrupted) return;
     Object.assign(state, {
