@@ -5,10 +5,12 @@ import { PAGE_ROWS } from "./history.ts";
 import { MIGRATIONS } from "./migrations.ts";
 import type { OfficeStore } from "./office-store.ts";
 import { fromCell, isMisfit, OWN_COLUMNS, tableNameOf } from "./rows/columns.ts";
-import { FleetTable, isAt } from "./rows/fleet-table.ts";
+import { FleetTable } from "./rows/fleet-table.ts";
+import { setCell } from "./rows/large-cells.ts";
 import { omittedIn } from "./rows/omitted.ts";
 import { isRichType } from "./rows/rich-types.ts";
 import { Layout } from "./rows/site-schema.ts";
+import { defineTable, isAt } from "./rows/sql-table.ts";
 import { SiteStream } from "./site-stream.ts";
 
 /** Copies head office's data from SQLite to PostgreSQL. The sites could send only the rows that they still have. */
@@ -104,7 +106,7 @@ async function copySiteTable(
     if (stored) types.set(column, isRich ? rich : stored);
   }
   for (const [column, type] of Object.entries(OWN_COLUMNS)) types.set(column, type);
-  await to.query(`CREATE TABLE ${FleetTable.define(to, name, types)}`);
+  await to.query(`CREATE TABLE ${defineTable(to, name, types)}`);
   const target = await FleetTable.open({ transaction: to, now, onWritten: () => undefined }, name);
   invariant(target instanceof FleetTable, "a new table is missing");
   for (const site of sites) {
@@ -138,7 +140,7 @@ async function copyRows(
         const [[cell = null] = []] = await from.query(
           `SELECT ${quoteName(column)} FROM ${source.sqlName} WHERE ${isAt(site, place)}`,
         );
-        if (cell !== null) await target.setCell({ site, onMisfit }, place, column, fromCell(cell, "text"));
+        if (cell !== null) await setCell(target, { site, onMisfit }, place, column, fromCell(cell, "text"));
       }
     }
   }

@@ -2,7 +2,8 @@ import { count } from "../../platform/text/count.ts";
 import type { Transaction } from "./database.ts";
 import type { OfficeStore } from "./office-store.ts";
 import { tableNameOf } from "./rows/columns.ts";
-import { FleetTable, IS_CURRENT } from "./rows/fleet-table.ts";
+import { FleetTable } from "./rows/fleet-table.ts";
+import { IS_CURRENT } from "./rows/stored-row.ts";
 import { SiteStream } from "./site-stream.ts";
 
 /**

@@ -4,8 +4,10 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ReplacedKey } from "../../protocol/documents/order.ts";
 import { forgetHistorySince } from "./history.ts";
 import { forgetReferences } from "./keys/reference-index.ts";
-import { FleetTable, type Writing } from "./rows/fleet-table.ts";
+import { FleetTable } from "./rows/fleet-table.ts";
 import { forgetAllValues } from "./rows/omitted.ts";
+import { rollBackSome } from "./rows/roll-back.ts";
+import type { Writing } from "./rows/sql-table.ts";
 import { forgetUndoneSince } from "./rows/undone.ts";
 import { addEvents } from "./schema.ts";
 import type { SiteStream } from "./site-stream.ts";
@@ -57,7 +59,7 @@ async function* setAside(writing: Writing, stream: SiteStream, time: string): As
   const { transaction, now } = writing;
   const { site } = stream;
   const since = `WHERE site = ${quoteText(site)} AND received_at >= '${time}'`;
-  for (const table of await FleetTable.all(writing)) while (await table.rollBackSome(site, time)) yield;
+  for (const table of await FleetTable.all(writing)) while (await rollBackSome(table, site, time)) yield;
   for (;;) {
     const [[until] = []] = await transaction.query(
       `SELECT received_at FROM trivet_message ${since} ORDER BY received_at LIMIT 1 OFFSET ${MOVED_MESSAGES}`,

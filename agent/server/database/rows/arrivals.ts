@@ -9,9 +9,10 @@ import {
   noteCopyOfAny,
   positionOf,
 } from "./doubles.ts";
-import { type FleetTable, IS_CURRENT } from "./fleet-table.ts";
+import type { FleetTable } from "./fleet-table.ts";
 import type { Job } from "./job.ts";
 import {
+  addEntries,
   deleteAllEntries,
   deleteEntries,
   listEntries,
@@ -21,7 +22,7 @@ import {
   toEntryCells,
 } from "./pairs.ts";
 import type { Source } from "./source.ts";
-import type { StoredRow } from "./stored-row.ts";
+import { IS_CURRENT, type StoredRow } from "./stored-row.ts";
 
 /**
  * An *arrival* is a row that has come without its insert, or a marked row that a restore has made current again. Head office may have it once
@@ -45,8 +46,11 @@ export async function markArrivals(
   job: Job,
 ): Promise<void> {
   const { addedSince, restoredAt } = arrivals;
-  const addEntries = (role: Role, rows: readonly StoredRow[]): Promise<void> =>
-    table.addEntries(rows.map((row) => toEntryCells(source, toEntry(role, source, row))));
+  const enter = (role: Role, rows: readonly StoredRow[]): Promise<void> =>
+    addEntries(
+      table,
+      rows.map((row) => toEntryCells(source, toEntry(role, source, row))),
+    );
   const hasEntries = async (role: Role): Promise<boolean> =>
     (await listEntries(table.transaction, source, role, 1)).length > 0;
   const mayBeSuspect = suspectsOf(source, restoredAt);
@@ -57,7 +61,7 @@ export async function markArrivals(
   };
 
   await table.visit(job, "suspects", source, mayBeSuspect, (rows) =>
-    addEntries("suspect", rows.filter(isSuspect)),
+    enter("suspect", rows.filter(isSuspect)),
   );
   // This saves a table's first snapshot a pass over all of its rows.
   if (!(await hasEntries("suspect")) && !(await hasEntries("arrival"))) return;
@@ -67,7 +71,7 @@ export async function markArrivals(
     const returned = rows.filter((row) => hasReturnedSince(addedSince, row));
     // A row that has marked a tombstone with its key is a copy already.
     const added = rows.filter((row) => row.born >= addedSince && !row.isExact && !isCopy(row));
-    await addEntries("arrival", [...returned, ...added]);
+    await enter("arrival", [...returned, ...added]);
     await table.write(added.map(noteCopyOfAny));
   });
 

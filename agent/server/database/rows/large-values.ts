@@ -12,6 +12,7 @@ import type { Cells, Transaction } from "../database.ts";
 import type { TableState } from "../site-stream.ts";
 import type { FleetTable } from "./fleet-table.ts";
 import type { RowPlace } from "./job.ts";
+import { hasCell, keepValues, setCell } from "./large-cells.ts";
 import type { SiteWork } from "./site-work.ts";
 import type { Source } from "./source.ts";
 
@@ -49,7 +50,7 @@ export async function exchangeValues(work: SiteWork, isCaughtUp: boolean): Promi
         );
       const open = await list();
       for (const wanted of open.slice(0, VALUES_MAX - requests.length)) {
-        const isLost = wanted.isStored && !(await table.hasCell(stream.site, wanted.row, wanted.column));
+        const isLost = wanted.isStored && !(await hasCell(table, stream.site, wanted.row, wanted.column));
         requests.push(isLost ? { ...wanted, digest: null, offset: 0 } : wanted);
       }
       state.values = open.length === 0 ? undefined : batch.parts ? "wanted" : "unavailable";
@@ -117,8 +118,8 @@ async function receive(
     await query(`DELETE ${ofValue}`);
     isStored = hash("sha256", whole, "base64url") === digest;
     if (isStored) {
-      await table.keepValues(wanted.column, [[source.site, wanted.row]]);
-      await table.setCell(source, wanted.row, wanted.column, bytesToPlain(whole));
+      await keepValues(table, wanted.column, [[source.site, wanted.row]]);
+      await setCell(table, source, wanted.row, wanted.column, bytesToPlain(whole));
     } else {
       if (isAnswered) source.onValueMissing(wanted.column);
       offset = 0;

@@ -2,7 +2,8 @@ import { isTrivetError } from "../../../platform/trivet-error.ts";
 import type { Transaction } from "../database.ts";
 import type { TableState } from "../site-stream.ts";
 import { tableNameOf } from "./columns.ts";
-import { FleetTable, type Writing } from "./fleet-table.ts";
+import { FleetTable } from "./fleet-table.ts";
+import type { Writing } from "./sql-table.ts";
 
 const REASON_LENGTH_MAX = 120;
 export const HELP = 'see "When a table is refused" in docs/head-office.md';

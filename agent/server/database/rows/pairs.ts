@@ -6,19 +6,13 @@ import { PAGE_ROWS } from "../history.ts";
 import { isComparable } from "./doubles.ts";
 import type { RowPlace } from "./job.ts";
 import type { Source } from "./source.ts";
+import type { SqlTable, WritableTable } from "./sql-table.ts";
 import type { RowVersion, StoredRow } from "./stored-row.ts";
 
 /**
  * Pairs rows with their copies under other keys, by a digest of their other values. The rows may be too many for the memory, and may arrive in
  * many batches. So each has an *entry* in `trivet_purge`, until a pair uses that up. `renumbered.ts` and `arrivals.ts` each have a `Rule`.
  */
-
-/** What the search needs of a `FleetTable`. */
-export interface Rows {
-  readonly transaction: Transaction;
-  readAt(site: string, places: readonly RowPlace[]): Promise<readonly StoredRow[]>;
-  write(rows: readonly StoredRow[]): Promise<void>;
-}
 
 /** Stored in the column `op`. */
 export type Role = "purge" | "insert" | "suspect" | "arrival";
@@ -53,7 +47,7 @@ const PRIMARY_KEY_TYPES = ["text", "text", "integer", "text", "text", "integer"]
  * Writes the rows that `rule` changes. Deletes the entries that it uses up, and resolves with them.
  */
 export async function pairOff(
-  table: Rows,
+  table: WritableTable,
   source: Source,
   originals: readonly Entry[],
   rule: Rule,
@@ -119,8 +113,12 @@ export function toEntryCells({ site, table, transaction }: Source, entry: Entry)
   return [site, table, `${transaction}`, entry.digest, entry.role, `${entry.born}`, entry.key];
 }
 
-export async function addEntries({ queryEach }: Transaction, entries: readonly Cells[]): Promise<void> {
-  await queryEach(
+export async function addEntries(
+  { transaction, writing }: SqlTable,
+  entries: readonly Cells[],
+): Promise<void> {
+  for (const entry of entries) writing.onWritten(`${entry[0]}`, entry);
+  await transaction.queryEach(
     (v) =>
       `INSERT INTO trivet_purge (${PRIMARY_KEY}, key) SELECT * FROM ${v} WHERE true ON CONFLICT DO NOTHING`,
     [...PRIMARY_KEY_TYPES, "text"],

@@ -6,6 +6,7 @@ import {
   toPlain,
 } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { reinstate, reportMisfits } from "./apply-changes.ts";
 import { holds } from "./columns.ts";
 import {
   type Answer,
@@ -17,13 +18,15 @@ import {
   noteCopyOfAny,
   unmarkDouble,
 } from "./doubles.ts";
-import { type FleetTable, IS_CURRENT } from "./fleet-table.ts";
+import type { FleetTable } from "./fleet-table.ts";
 import type { Job } from "./job.ts";
 import { omittedSize } from "./omitted.ts";
+import { hasEntry } from "./pairs.ts";
+import { markRenumberedAgain } from "./renumbered.ts";
 import { isRichType } from "./rich-types.ts";
 import { followEvents } from "./row-set.ts";
 import type { Source } from "./source.ts";
-import { isCurrent, isWithin, type RowVersion } from "./stored-row.ts";
+import { IS_CURRENT, isCurrent, isWithin, type RowVersion } from "./stored-row.ts";
 
 /** The work that goes through all rows of one site in a table. A function that takes a `Job` may be interrupted. */
 
@@ -76,6 +79,14 @@ export function indexReferences(table: FleetTable, source: Source, job: Job): Pr
   return table.visit(job, "index", source, `NOT (${IS_CURRENT})`, (rows) => table.index(rows));
 }
 
+/** Call this if the site's table may have lost columns. The rows of its transaction must be compared without them. */
+export async function renewDigests(table: FleetTable, source: Source, job: Job): Promise<void> {
+  if (!source.keepsPurged || source.transaction === source.position) return;
+  await table.visit(job, "digest", source, hasEntry(source), (rows) =>
+    markRenumberedAgain(table, source, rows),
+  );
+}
+
 /**
  * The first half of a restore. It marks rows as gone unless they were born or revived within the site's history, and the others as purged only
  * if that happened within it. If `isUnknown`, the site has restored a file without a position, so any of its rows may turn up again.
@@ -94,7 +105,8 @@ export function takeAway(table: FleetTable, source: Source, isUnknown: boolean, 
 /** The second half of a restore, for the rows that `takeAway` has skipped because the site has them again. */
 export function bringBack(table: FleetTable, source: Source, job: Job): Promise<void> {
   return table.visit(job, "return", source, `NOT (${IS_CURRENT}) AND (${mayChange(source)})`, (rows) =>
-    table.reinstate(
+    reinstate(
+      table,
       source,
       rows.map((row) => followEvents(row, source.history, job.startedAt)).filter(isCurrent),
     ),
@@ -154,7 +166,7 @@ export function settle(table: FleetTable, source: Source, answer: Answer, job: J
 /** Moves the odd values of purged and gone rows into their columns, whose types a person may have changed. No snapshot has these rows. */
 export function refit(table: FleetTable, source: Source, job: Job): Promise<void> {
   return table.rewrite(job, "refit", source, `_odd IS NOT NULL AND NOT (${IS_CURRENT})`, (row) => {
-    table.reportMisfits(source, row.values, "former");
+    reportMisfits(table, source, row.values, "former");
     // A time, JSON or a key with a substitute stays in `_odd` for good, and all rows of a table may have one.
     const mayMove = (name: string): boolean =>
       !row.shown.has(name) && !isRichType(table.typeOf(name) ?? "text");

@@ -1,22 +1,78 @@
 import { isDeepStrictEqual } from "node:util";
+import type { Cells } from "../database.ts";
 import { isDouble, isJustPurged, markDouble, noteCopy, type Sourced } from "./doubles.ts";
-import { type Entry, findOldest, pairOff, type Rows, type Rule, toEntry, type Verdict } from "./pairs.ts";
-import type { Source } from "./source.ts";
-import type { RowVersion, StoredRow } from "./stored-row.ts";
+import {
+  addEntries,
+  deleteEarlierEntries,
+  type Entry,
+  findOldest,
+  pairOff,
+  type Rule,
+  toEntry,
+  toEntryCells,
+  type Verdict,
+} from "./pairs.ts";
+import type { RowSet } from "./row-set.ts";
+import { lastOfEachSite, type Source } from "./source.ts";
+import type { WritableTable } from "./sql-table.ts";
+import { isCurrent, type RowVersion, type StoredRow } from "./stored-row.ts";
 
 /**
  * A transaction *renumbers* a row if it purges it and inserts its values under another key, in either order. Each row that the site's last
  * transaction has purged or inserted has an entry, by which `pairs.ts` finds such a pair.
  */
 
+/** Marks the rows that may have returned under another key. Call this once `rows` are written. */
+export async function markRenumbered(table: WritableTable, { purged, inserted }: RowSet): Promise<void> {
+  const purges = purged.filter(([source, row]) => row.purgedAt !== null && row.changed === source.position);
+  const inserts = inserted.filter(([source]) => source.keepsPurged);
+  const changes = [
+    ...purges.map((each) => ({ source: each[0], entries: toEntries("purge", each) })),
+    ...inserts.map((each) => ({ source: each[0], entries: toEntries("insert", each) })),
+  ].toSorted((one, other) => one.source.position - other.source.position);
+  const latest = [...lastOfEachSite(changes.map(({ source }) => source))];
+  const transactions = Map.groupBy(changes, ({ source }) => `${source.transaction} ${source.site}`);
+  const purging = new Set(purges.map(([source]) => source));
+  const unpaired: Cells[] = [];
+  for (const group of transactions.values()) {
+    const last = group.at(-1)?.source;
+    const entries = group.flatMap((change) => change.entries);
+    if (last === undefined) continue;
+    const cells = entries.map((entry) => toEntryCells(last, entry));
+    if (last.followsPurge || purging.has(last)) {
+      await addEntries(table, cells);
+      await markPairs(table, last, entries);
+    } else if (latest.includes(last)) {
+      // Most transactions only insert. Of those, only a site's latest can still go on to purge.
+      unpaired.push(...cells);
+    }
+  }
+  await addEntries(table, unpaired);
+  await deleteEarlierEntries(table.transaction, latest);
+}
+
+/** Enters rows of the source's transaction again, with the digests of its present columns, and marks the pairs that this reveals. */
+export async function markRenumberedAgain(
+  table: WritableTable,
+  source: Source,
+  rows: readonly StoredRow[],
+): Promise<void> {
+  const entries = rows.flatMap((row) => toEntries(isCurrent(row) ? "insert" : "purge", [source, row]));
+  await addEntries(
+    table,
+    entries.map((entry) => toEntryCells(source, entry)),
+  );
+  await markPairs(table, source, entries);
+}
+
 /** Returns no entry if the row has nothing but its key. */
-export function toEntries(role: "purge" | "insert", [source, row]: Sourced): readonly Entry[] {
+function toEntries(role: "purge" | "insert", [source, row]: Sourced): readonly Entry[] {
   const hasOthers = row.values.keys().some((column) => !source.layout.key.includes(column));
   return hasOthers ? [toEntry(role, source, row)] : [];
 }
 
 /** Marks the purged row of each pair that the stored `entries` complete. They are of one transaction, whose `last` message is written. */
-export async function markPairs(table: Rows, last: Source, entries: readonly Entry[]): Promise<void> {
+async function markPairs(table: WritableTable, last: Source, entries: readonly Entry[]): Promise<void> {
   const next = { ...last, position: last.position + 1 };
   const rule: Rule = {
     copyRole: "insert",

@@ -72,3 +72,7 @@ export interface Source {
   /** Called if a purged or gone row has lost its key to another. */
   readonly onDisplaced: (hasSubstitute: boolean) => void;
 }
+
+export function lastOfEachSite(sources: readonly Source[]): Iterable<Source> {
+  return new Map(sources.map((source) => [source.site, source])).values();
+}

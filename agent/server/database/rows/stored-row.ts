@@ -58,6 +58,9 @@ export interface StoredRow extends RowVersion {
   readonly oddColumns?: readonly string[];
 }
 
+/** The condition for the rows that the site has now. */
+export const IS_CURRENT = "gone_at IS NULL AND purged_at IS NULL";
+
 /** True if the site has the row now. */
 export function isCurrent({ goneAt, purgedAt }: RowVersion): boolean {
   return goneAt === null && purgedAt === null;

@@ -16,7 +16,7 @@ import { Job } from "./job.ts";
 import { exchangeValues } from "./large-values.ts";
 import { giveUp, HELP, type OpenTables } from "./open-tables.ts";
 import { parseChange } from "./parse-change.ts";
-import { computeChecksums, fill, refit, removeRekeyed, sweep } from "./passes.ts";
+import { computeChecksums, fill, refit, removeRekeyed, renewDigests, sweep } from "./passes.ts";
 import { declaredFor, findQuestion } from "./questions.ts";
 import {
   Layout,
@@ -29,6 +29,7 @@ import {
 } from "./site-schema.ts";
 import { CREATED_MAX, SiteWork } from "./site-work.ts";
 import type { Source } from "./source.ts";
+import { createTable } from "./sql-table.ts";
 import { countUndone } from "./undone.ts";
 
 /** After this many incomplete snapshots in a row, head office stops asking. A row may be too large to send. */
@@ -154,7 +155,7 @@ export class TableWriter {
       created.tables < CREATED_MAX.tables && created.columns + columns.length <= CREATED_MAX.columns;
     if (columns.length === 0 || !mayCreate) return "missing";
     const name = tableNameOf(state.table);
-    await FleetTable.create(this.#tables.transaction, name, columns);
+    await createTable(this.#tables.transaction, name, columns);
     created.tables += 1;
     created.columns += columns.length;
     return this.#tables.reopen(name);
@@ -210,7 +211,7 @@ export class TableWriter {
         source.site,
         `The site has dropped ${dropped.join(", ")} from ${state.table}. Its rows keep their values at head office.`,
       ]);
-    await table.renewDigests({ ...source, layout: after }, job);
+    await renewDigests(table, { ...source, layout: after }, job);
   }
 
   async #endSnapshot(
