@@ -3,12 +3,12 @@ import type { Transaction } from "./database.ts";
 import type { OfficeStore } from "./office-store.ts";
 import { tableNameOf } from "./rows/columns.ts";
 import { FleetTable } from "./rows/fleet-table.ts";
-import { IS_CURRENT } from "./rows/stored-row.ts";
+import { IS_TOMBSTONE } from "./rows/stored-row.ts";
 import { SiteStream } from "./site-stream.ts";
 
 /**
  * A PostgreSQL database that is in use cannot take the SQLite file's rows. It has numbered the sites' timelines on its own, and may have given
- * the same keys to other rows. So each table that lacks some of the file's purged or gone rows is a problem of its site.
+ * the same keys to other rows. So each table that lacks some of the file's tombstones is a problem of its site.
  */
 
 /** Resolves with the number of such rows. Rejects like `OfficeStore.transaction`. */
@@ -31,7 +31,7 @@ async function reportSite(from: Transaction, to: Transaction, site: string, now:
     const target = await open(to, tableNameOf(table));
     if (!(source instanceof FleetTable)) continue;
     let missing = 0;
-    for await (const rows of source.pages(site, `NOT (${IS_CURRENT})`)) {
+    for await (const rows of source.pages(site, IS_TOMBSTONE)) {
       const places = rows.map(({ key, born }) => [key, born] as const);
       missing +=
         rows.length - (target instanceof FleetTable ? (await target.readAt(site, places)).length : 0);

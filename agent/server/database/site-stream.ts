@@ -30,13 +30,13 @@ const TABLES_MAX = 200;
 /** A receipt must fit into a packet. */
 const SCANS_MAX = 20;
 
-/** What head office knows about one table of one site. */
+/** What head office knows about one table of one site. `trivet_stream` stores these fields by name. */
 export interface TableState {
   /** The table's name at the site, in lower case. */
   readonly table: string;
   /** The timeline of the last message about the table, or null. */
   timeline: string | null;
-  /** The timeline whose history the rows reflect once the `pending` passes are done. `wasComplete` is false if a snapshot was due before it. */
+  /** The timeline whose lineage the rows reflect once the `pending` passes are done. `wasComplete` is false if a snapshot was due before it. */
   followed: {
     readonly timeline: string;
     readonly pending: ("leave" | "return")[];
@@ -44,7 +44,7 @@ export interface TableState {
   } | null;
   /** Change it with `SiteStream.setSchema`. */
   readonly schema: SiteSchema;
-  /** See `findDoubts`. */
+  /** The result of `findPossibleRenames`. */
   doubts: Redirects;
   /** See `findQuestion`. */
   question: string | null;
@@ -117,9 +117,9 @@ export function problemOf({
   values,
 }: TableState): string | null {
   const ambiguity = `joins to ${table} may be wrong, because head office cannot match some of its keys: see "Joins" in docs/head-office.md`;
-  const doubt = `head office may count ${count(doubles, "row")} of ${table} twice: see "Rows that may count twice" in docs/head-office.md`;
+  const duplicates = `head office may count ${count(doubles, "row")} of ${table} twice: see "Rows that may count twice" in docs/head-office.md`;
   const lack = `the large values of ${table} do not reach head office until the site has a newer release of Trivet`;
-  const others = [doubles > 0 && doubt, isAmbiguous && ambiguity, values === "unavailable" && lack];
+  const others = [doubles > 0 && duplicates, isAmbiguous && ambiguity, values === "unavailable" && lack];
   return problem ?? loss ?? question ?? others.find((each) => each !== false) ?? null;
 }
 
@@ -307,7 +307,7 @@ export class SiteStream {
   }
 
   /** Returns the positions of the messages whose changes are in the site's data, on the timeline of this batch. */
-  historyOf({ timeline, ancestors }: Batch): readonly Span[] {
+  lineageOf({ timeline, ancestors }: Batch): readonly Span[] {
     return [...(ancestors ?? []), { timeline, id: ID_LIMIT }].map((end) => [
       this.positionOf({ ...end, id: 0 }),
       this.positionOf(end),

@@ -3,7 +3,7 @@ import { keyOf, type PlainValue } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { FleetTable } from "../rows/fleet-table.ts";
 import type { Source } from "../rows/source.ts";
-import { isCurrent, type RowVersion, type StoredRow } from "../rows/stored-row.ts";
+import { isCurrent, isTombstone, type RowVersion, type StoredRow } from "../rows/stored-row.ts";
 import { foldKey, foldSql, isAlike, isInvalidText } from "./collations.ts";
 import type { Link } from "./relations.ts";
 import { shownIn } from "./substitutes.ts";
@@ -117,7 +117,7 @@ export class Parents {
     const byKey = Map.groupBy(found, foldOf);
     return (child) =>
       (byKey.get(foldKey(valuesIn(child, this.#link.columns))) ?? []).filter(
-        (parent) => isCurrent(parent) || !isCurrent(child),
+        (parent) => isCurrent(parent) || isTombstone(child),
       );
   }
 

@@ -8,7 +8,7 @@ import { type Move, targetOf } from "./relations.ts";
 import { shownIn } from "./substitutes.ts";
 
 /**
- * `trivet_reference` finds the purged and gone rows that refer to a key. A real index would do, but building one locks a table that all sites
+ * `trivet_reference` finds the tombstones that refer to a key. A real index would do, but building one locks a table that all sites
  * share, so no site may cause that. A current row needs no entry, so a sale costs nothing here. An entry may be outdated.
  */
 
@@ -73,10 +73,10 @@ export async function takeReferrers(
 /** True if a row that was made after the site's restored backup refers to one of these `rows`. */
 export async function hasLaterReferrer(
   { queryEach }: Transaction,
-  { site, table, layout, history }: Source,
+  { site, table, layout, lineage }: Source,
   rows: readonly StoredRow[],
 ): Promise<boolean> {
-  const isOwn = history.map(([first, last]) => `born BETWEEN ${first} AND ${last}`).join(" OR ");
+  const isOwn = lineage.map(([first, last]) => `born BETWEEN ${first} AND ${last}`).join(" OR ");
   const found = await queryEach(
     (v) =>
       `SELECT 1 FROM ${v} JOIN trivet_reference ON site = c0 AND target = c1 WHERE NOT (${isOwn}) LIMIT 1`,

@@ -15,11 +15,11 @@ export interface Link {
   readonly collations?: readonly string[];
 }
 
-/** Tells the former rows that refer to `target` to show another key. */
+/** Tells the tombstones that refer to `target` to show another key. */
 export interface Move {
   /** See `targetOf`. */
   readonly target: string;
-  /** The new key. If it is null, there is no substitute, and any such row makes the site's joins ambiguous. */
+  /** The new key. If it is null, there is no surrogate key, and any such row makes the site's joins ambiguous. */
   readonly to: readonly PlainValue[] | null;
   /** A row that has changed since this position already means the key's next row. */
   readonly before: number;

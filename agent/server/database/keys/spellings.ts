@@ -7,7 +7,7 @@ import type { FleetTable } from "../rows/fleet-table.ts";
 import type { Job, Pass, RowPlace } from "../rows/job.ts";
 import { Layout } from "../rows/site-schema.ts";
 import type { Source } from "../rows/source.ts";
-import { isCurrent, type StoredRow } from "../rows/stored-row.ts";
+import { isCurrent, isTombstone, type StoredRow } from "../rows/stored-row.ts";
 import type { SiteStream, TableState } from "../site-stream.ts";
 import type { Work as CascadeWork } from "./cascade.ts";
 import { foldKey } from "./collations.ts";
@@ -181,7 +181,7 @@ async function respell(
       const open = rows.filter(
         (row) =>
           mayBeText(parentSource.layout, link.unique, valuesIn(row, link.columns)) &&
-          // Such a former row follows its parent by moves.
+          // Such a tombstone follows its parent by moves.
           (isCurrent(row) || !link.columns.some((column) => row.shown.has(column))),
       );
       const unmatched = await parents.findUnmatched(open);
@@ -194,7 +194,7 @@ async function respell(
         changed.add(row);
         isCollated = true;
       }
-      for (const row of unmatched.filter((each) => !isCurrent(each))) {
+      for (const row of unmatched.filter((each) => isTombstone(each))) {
         const alike = alikeOf(row);
         // Its own parent may be one that head office has deleted, unless that had the same key as one which is older.
         const isDoubtful = (parent: StoredRow): boolean =>

@@ -4,14 +4,14 @@ import type { RowVersion, StoredRow } from "../rows/stored-row.ts";
 import { type Move, targetOf } from "./relations.ts";
 
 /**
- * A site may use a key again once its row is purged or gone. Head office still has that *former* row, so a join on the key would match both.
- * Therefore the former row is *displaced*: it shows a substitute key from then on. The former rows that refer to it follow, as with ON UPDATE
- * CASCADE. A current row never gives way, so if a restore brings a row back, its key and its children move back.
+ * A site may use a key again once its row is a tombstone, and a join on the key would then match both rows. So the tombstone shows a *surrogate
+ * key* from then on, which the user's docs call a substitute. The tombstones that refer to it follow, as with ON UPDATE CASCADE. A current row
+ * never gives way, so if a restore makes a row current again, its key and its children move back.
  *
- * A row is displaced at once. Its children may be many, and may have messages that are still queued, so they follow later, by a `Move`.
+ * A tombstone gets its surrogate key at once. Its children may be many, and may have messages that are still queued, so they follow later, by a `Move`.
  */
 
-/** A substitute for a number lies below this, far from the negative keys that an app would choose. */
+/** A surrogate key for a number lies below this, far from the negative keys that an app would choose. */
 const NUMBERS_BELOW = -(10n ** 12n);
 
 /** Returns what a query sees in these columns. */
@@ -43,28 +43,28 @@ export function moveChildren(
   onMove({ target: targetOf({ parent: table, unique: null }, from), to, before });
 }
 
-/** Gives a former row a substitute key, because another row has taken its own at the position `before`. */
-export function displace(source: Source, row: StoredRow, before: number): void {
-  const { layout, history } = source;
+/** Gives a tombstone a surrogate key, because another row has taken its own at the position `before`. */
+export function assignSurrogateKey(source: Source, row: StoredRow, before: number): void {
+  const { layout, lineage } = source;
   const from = shownIn(row, layout.key);
-  const to = substitute(source, from, 2n * BigInt(row.born));
+  const to = surrogateFor(source, from, 2n * BigInt(row.born));
   // A row that is gone was never on this timeline, so nothing that has happened here can mean it.
-  moveChildren(source, from, to, row.goneAt === null ? before : (history.at(-1)?.[0] ?? before));
+  moveChildren(source, from, to, row.goneAt === null ? before : (lineage.at(-1)?.[0] ?? before));
   // Nothing joins a key that has NULL.
-  if (!from.includes(null)) source.onDisplaced(to !== null);
+  if (!from.includes(null)) source.onKeyReused(to !== null);
   Object.assign(row, { isDisplaced: true, shown: to ? showing(row, layout.key, to) : row.shown });
 }
 
-/** Call this if `row` takes a key that no former row has. An earlier one may have been deleted, while its children were kept. */
-export function displaceOrphans(source: Source, row: StoredRow, before: number): void {
+/** Call this if `row` takes a key that no tombstone has. An earlier one may have been deleted, while its children were kept. */
+export function detachOrphans(source: Source, row: StoredRow, before: number): void {
   if (source.relations.to(source.table).length === 0) return;
   const from = shownIn(row, source.layout.key);
-  moveChildren(source, from, substitute(source, from, 2n * BigInt(row.born) + 1n), before);
+  moveChildren(source, from, surrogateFor(source, from, 2n * BigInt(row.born) + 1n), before);
 }
 
 /**
  * Call this for a row that is inserted, or updated from the values `old`. Foreign keys may also refer to its other unique columns, for which
- * there are no substitutes.
+ * there are no surrogate keys.
  */
 export function checkUnique(
   { table, relations, position, onMove }: Source,
@@ -82,7 +82,7 @@ export function checkUnique(
  * Returns `key` with one value replaced by one that is made from `number`. A column of a foreign key must keep pointing to its parent, and a
  * date or a boolean has no spare values. Returns null if that leaves no column.
  */
-function substitute({ layout }: Source, key: readonly PlainValue[], number: bigint): Move["to"] {
+function surrogateFor({ layout }: Source, key: readonly PlainValue[], number: bigint): Move["to"] {
   for (const [nth, column] of [...layout.key.entries()].reverse()) {
     const value = key[nth] ?? null;
     const type = layout.types.get(column);

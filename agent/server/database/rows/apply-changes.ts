@@ -60,17 +60,17 @@ export async function reinstate(
   await table.write([...rows.changed]);
 }
 
-/** The site cannot correct a row that it no longer has. So for such a `former` row, only a value that another type would show counts. */
+/** The site cannot correct a tombstone. So for one, only a value that another type would show counts. */
 export function reportMisfits(
   table: SqlTable,
   { layout, onMisfit }: Source,
   values: StoredRow["values"],
-  row: "current" | "former",
+  row: "current" | "tombstone",
 ): void {
   for (const [name, value] of values) {
     const type = table.typeOf(name);
     const declared = layout.types.get(name);
-    if (type && row === "former" && isJunk(value, declared ?? type)) continue;
+    if (type && row === "tombstone" && isJunk(value, declared ?? type)) continue;
     if (!type || isMisfit(value, type, declared)) onMisfit(name);
   }
 }
@@ -99,7 +99,7 @@ async function checkRestoredParents(
   if (await hasLaterReferrer(table.transaction, source, restored)) source.onAmbiguous();
 }
 
-/** PostgreSQL stores all ways to write one time, boolean or JSON alike, and these types have no spare values for a substitute. */
+/** PostgreSQL stores all ways to write one time, boolean or JSON alike, and these types have no spare values for a surrogate key. */
 async function checkRichKeys(
   table: SqlTable,
   { site, table: name, layout, relations, onAmbiguous }: Source,

@@ -22,7 +22,7 @@ import {
   toEntryCells,
 } from "./pairs.ts";
 import type { Source } from "./source.ts";
-import { IS_CURRENT, type StoredRow } from "./stored-row.ts";
+import { IS_TOMBSTONE, type StoredRow } from "./stored-row.ts";
 
 /**
  * An *arrival* is a row that has come without its insert, or a marked row that a restore has made current again. Head office may have it once
@@ -93,19 +93,19 @@ function suspectsOf({ position }: Source, restoredAt: string | null): string {
   const isSwept = `purged_at IS NOT NULL AND gone_at IS NULL AND _changed = ${position}`;
   if (restoredAt === null) return isSwept;
   return `(${isSwept}) OR (gone_at >= '${restoredAt}' AND _exact = 0)
-    OR (gone_at IS NOT NULL AND _events LIKE '%copy%') OR (NOT (${IS_CURRENT}) AND _events LIKE '%original%')`;
+    OR (gone_at IS NOT NULL AND _events LIKE '%copy%') OR (${IS_TOMBSTONE} AND _events LIKE '%original%')`;
 }
 
-function mayBeCopy({ history, hasNewKey, layout }: Source, row: StoredRow): boolean {
+function mayBeCopy({ lineage, hasNewKey, layout }: Source, row: StoredRow): boolean {
   if (row.goneAt === null || positionOf(row, "original") !== undefined) return true;
   // `removeRekeyed` has decided for the rows that have all columns of the key.
   if (!row.isExact && hasNewKey && layout.key.every((column) => row.values.has(column))) return false;
-  return !isCopy(row) || hasOriginalWithin(history, row);
+  return !isCopy(row) || hasOriginalWithin(lineage, row);
 }
 
 /** Returns the position for a suspect's mark. Its children inherit the mark by that: see `inherit-marks.ts`. */
-function markPositionOf({ position, transaction, history }: Source, row: StoredRow): number {
-  const [restore = position] = history.at(-1) ?? [];
+function markPositionOf({ position, transaction, lineage }: Source, row: StoredRow): number {
+  const [restore = position] = lineage.at(-1) ?? [];
   if (row.goneAt !== null) return restore;
   return row.changed === position ? transaction : (positionOf(row, "original") ?? restore);
 }

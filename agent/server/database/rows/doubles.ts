@@ -49,10 +49,10 @@ export function unmarkDouble(row: StoredRow): StoredRow {
   return { ...row, events: row.events.filter(([kind]) => kind !== "double") };
 }
 
-/** Notes that the `arrived` row may be the return of the `former` one. */
-export function noteCopy(arrived: StoredRow, former: RowVersion): StoredRow {
+/** Notes that the `arrived` row may be the return of the `tombstone`. */
+export function noteCopy(arrived: StoredRow, tombstone: RowVersion): StoredRow {
   if (isCopy(arrived)) return arrived;
-  const born = positionOf(former, "copy") ?? (former.isExact ? former.born : ANY_AGE);
+  const born = positionOf(tombstone, "copy") ?? (tombstone.isExact ? tombstone.born : ANY_AGE);
   return { ...arrived, events: [...arrived.events, ["copy", born]] };
 }
 
@@ -69,10 +69,10 @@ export function isCopy(row: RowVersion): boolean {
   return positionOf(row, "copy") !== undefined;
 }
 
-/** True if the row may be a copy of one that was born within `history`. */
-export function hasOriginalWithin(history: readonly Span[], row: RowVersion): boolean {
+/** True if the row may be a copy of one that was born within `lineage`. */
+export function hasOriginalWithin(lineage: readonly Span[], row: RowVersion): boolean {
   const born = positionOf(row, "copy");
-  return born !== undefined && (born === ANY_AGE || isWithin(history, born));
+  return born !== undefined && (born === ANY_AGE || isWithin(lineage, born));
 }
 
 /** Call this for a marked row that is current again from `position` on. */
@@ -103,15 +103,15 @@ export function isComparable({ layout }: Source, column: string, position: numbe
   return layout.types.has(column) && (layout.addedAt.get(column) ?? -1) < position;
 }
 
-/** True if no column tells the `arrived` row from the `former` one. */
-function isAlike(source: Source, former: RowVersion, arrived: RowVersion): boolean {
+/** True if no column tells the `arrived` row from the `tombstone`. */
+function isAlike(source: Source, tombstone: RowVersion, arrived: RowVersion): boolean {
   // A refill may be what gives an added column its first values.
   const isUnfilled = (column: string): boolean =>
-    source.layout.addedAt.has(column) && !former.values.has(column);
+    source.layout.addedAt.has(column) && !tombstone.values.has(column);
   return source.layout.types
     .keys()
-    .filter((column) => isComparable(source, column, former.changed) && !isUnfilled(column))
-    .every((column) => isDeepStrictEqual(former.values.get(column), arrived.values.get(column)));
+    .filter((column) => isComparable(source, column, tombstone.changed) && !isUnfilled(column))
+    .every((column) => isDeepStrictEqual(tombstone.values.get(column), arrived.values.get(column)));
 }
 
 /** True if the message's transaction has purged the row. */
@@ -119,22 +119,22 @@ export function isJustPurged({ transaction, position }: Source, row: RowVersion)
   return row.purgedAt !== null && row.goneAt === null && transaction <= row.changed && row.changed < position;
 }
 
-/** True if the `arrived` row may be the `former` one, whose key it has. */
-export function mayHaveReturned(source: Source, former: RowVersion, arrived: RowVersion): boolean {
+/** True if the `arrived` row may be the `tombstone`, whose key it has. */
+export function mayHaveReturned(source: Source, tombstone: RowVersion, arrived: RowVersion): boolean {
   // The lines of two invoices are often alike.
   const hasOtherParent = source.relations
     .from(source.table)
     .some(
       ({ parent, columns }) =>
         source.isSure(parent) &&
-        columns.some((column) => former.shown.has(column)) &&
-        foldKey(shownIn(former, columns)) !== foldKey(shownIn(arrived, columns)),
+        columns.some((column) => tombstone.shown.has(column)) &&
+        foldKey(shownIn(tombstone, columns)) !== foldKey(shownIn(arrived, columns)),
     );
   if (hasOtherParent) return false;
   // After a restore, an insert is a new sale, however much it resembles one that is gone. But a dump also consists of inserts.
   const isNewTable = source.transaction <= source.since && source.since < source.position;
-  const mayReturn = former.goneAt === null || !arrived.isExact || isNewTable || source.isBlank;
-  return isJustPurged(source, former) || (mayReturn && isAlike(source, former, arrived));
+  const mayReturn = tombstone.goneAt === null || !arrived.isExact || isNewTable || source.isBlank;
+  return isJustPurged(source, tombstone) || (mayReturn && isAlike(source, tombstone, arrived));
 }
 
 export type Sourced = readonly [Source, StoredRow];

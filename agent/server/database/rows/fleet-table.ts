@@ -42,7 +42,7 @@ export class FleetTable extends SqlTable {
     return tables;
   }
 
-  /** Call this before any of a site's rows are written, because `write` needs its history and its foreign keys. Returns `source`. */
+  /** Call this before any of a site's rows are written, because `write` needs its lineage and its foreign keys. Returns `source`. */
   enter(source: Source): Source {
     this.#sources.set(source.site, source);
     return source;
@@ -122,7 +122,7 @@ export class FleetTable extends SqlTable {
     await followLargeValues(this, rows, (site) => this.#sourceOf(site));
   }
 
-  /** Records what the purged and gone ones among `rows` refer to. */
+  /** Records what the tombstones among `rows` refer to. */
   index(rows: readonly StoredRow[]): Promise<void> {
     const entries = rows.flatMap((row) => referencesOf(this.#sourceOf(row.site), row));
     for (const entry of entries) this.writing.onWritten(`${entry[0]}`, entry);

@@ -4,7 +4,7 @@ import { IS_DOUBLE, isDouble, markDouble, markedAt, unmarkDouble } from "./doubl
 import type { FleetTable } from "./fleet-table.ts";
 import type { SiteWork } from "./site-work.ts";
 import type { Source } from "./source.ts";
-import { isCurrent, type StoredRow } from "./stored-row.ts";
+import { isTombstone, type StoredRow } from "./stored-row.ts";
 
 /**
  * A child's own values cannot show that it was copied with its parent: its foreign key has changed, and the lines of two invoices are often
@@ -73,7 +73,7 @@ async function followParents(
   const keptFinders = finders.filter((_, nth) => source.isKept(`${links[nth]?.parent}`));
 
   const inherit = (child: StoredRow): StoredRow | null => {
-    const parents = formerParentsOf(child, finders);
+    const parents = tombstoneParentsOf(child, finders);
     const marks = parents.flatMap((parent) => markedAt(parent) ?? []);
     const inherited =
       child.goneAt === null
@@ -83,7 +83,7 @@ async function followParents(
   };
   // Of several children that are alike, a pair may have taken one whose parent is purged for good.
   const correct = (child: StoredRow): StoredRow | null => {
-    const parents = formerParentsOf(child, keptFinders);
+    const parents = tombstoneParentsOf(child, keptFinders);
     const isMistaken = parents.length > 0 && !parents.some(isDouble);
     const isOwn = transactions.some((transaction) => transaction === markedAt(child));
     return mayUnmark && isMistaken && isOwn ? unmarkDouble(child) : null;
@@ -93,7 +93,7 @@ async function followParents(
 }
 
 /** Returns the parents that the site no longer has. For a gone child, only those that are gone too count. */
-function formerParentsOf(child: StoredRow, finders: readonly FindParents[]): readonly StoredRow[] {
+function tombstoneParentsOf(child: StoredRow, finders: readonly FindParents[]): readonly StoredRow[] {
   const parents = finders.flatMap((find) => find(child));
-  return parents.filter((parent) => (child.goneAt === null ? !isCurrent(parent) : parent.goneAt !== null));
+  return parents.filter((parent) => (child.goneAt === null ? isTombstone(parent) : parent.goneAt !== null));
 }

@@ -6,7 +6,7 @@ import { keepOldValues } from "./old-values.ts";
 import { forgetValues, isOmittedIn, omittedIn, omittedSize } from "./omitted.ts";
 import type { Source } from "./source.ts";
 import { isAt, type SqlTable } from "./sql-table.ts";
-import { isCurrent, type RowVersion, type StoredRow } from "./stored-row.ts";
+import { isCurrent, isTombstone, type RowVersion, type StoredRow } from "./stored-row.ts";
 
 /** The cells that hold large values. A row in memory has only their sizes, so they are read and written apart from it. */
 
@@ -89,7 +89,7 @@ export async function followLargeValues(
     const sizeIn = (row: RowVersion): number | null => omittedSize(row.values.get(column));
     const all = found.map(({ row }) => row);
     const isKept = (row: StoredRow): boolean => !row.isDeleted && sizeIn(row) !== null;
-    const ended = all.filter((row) => !isKept(row) || !isCurrent(row));
+    const ended = all.filter((row) => !isKept(row) || isTombstone(row));
     await forgetValues(
       table.transaction,
       ended.map((row) => [row.site, sourceOf(row.site).table, `${row.born}`, column]),

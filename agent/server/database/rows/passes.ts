@@ -26,7 +26,7 @@ import { markRenumberedAgain } from "./renumbered.ts";
 import { isRichType } from "./rich-types.ts";
 import { followEvents } from "./row-set.ts";
 import type { Source } from "./source.ts";
-import { IS_CURRENT, isCurrent, isWithin, type RowVersion } from "./stored-row.ts";
+import { IS_CURRENT, IS_TOMBSTONE, isCurrent, isWithin, type RowVersion } from "./stored-row.ts";
 
 /** The work that goes through all rows of one site in a table. A function that takes a `Job` may be interrupted. */
 
@@ -74,9 +74,9 @@ export async function moveValues(
   );
 }
 
-/** Enters the purged and gone rows into `trivet_reference`. */
+/** Enters the tombstones into `trivet_reference`. */
 export function indexReferences(table: FleetTable, source: Source, job: Job): Promise<void> {
-  return table.visit(job, "index", source, `NOT (${IS_CURRENT})`, (rows) => table.index(rows));
+  return table.visit(job, "index", source, IS_TOMBSTONE, (rows) => table.index(rows));
 }
 
 /** Call this if the site's table may have lost columns. The rows of its transaction must be compared without them. */
@@ -88,13 +88,18 @@ export async function renewDigests(table: FleetTable, source: Source, job: Job):
 }
 
 /**
- * The first half of a restore. It marks rows as gone unless they were born or revived within the site's history, and the others as purged only
+ * The first half of a restore. It marks rows as gone unless they were born or revived within the site's lineage, and the others as purged only
  * if that happened within it. If `isUnknown`, the site has restored a file without a position, so any of its rows may turn up again.
  */
-export function takeAway(table: FleetTable, source: Source, isUnknown: boolean, job: Job): Promise<void> {
+export function tombstoneLostRows(
+  table: FleetTable,
+  source: Source,
+  isUnknown: boolean,
+  job: Job,
+): Promise<void> {
   const condition = `${mayChange(source)}${isUnknown ? " OR (gone_at IS NOT NULL AND _exact = 1)" : ""}`;
   return table.rewrite(job, "leave", source, condition, (row) => {
-    const left = followEvents(row, source.history, job.startedAt);
+    const left = followEvents(row, source.lineage, job.startedAt);
     if (isCurrent(left)) return null;
     const followed = hasReturnedSince(source.addedSince, row) && isCurrent(row) ? markAgain(left) : left;
     if (!isUnknown || followed.goneAt === null) return followed;
@@ -102,31 +107,31 @@ export function takeAway(table: FleetTable, source: Source, isUnknown: boolean, 
   });
 }
 
-/** The second half of a restore, for the rows that `takeAway` has skipped because the site has them again. */
-export function bringBack(table: FleetTable, source: Source, job: Job): Promise<void> {
-  return table.visit(job, "return", source, `NOT (${IS_CURRENT}) AND (${mayChange(source)})`, (rows) =>
+/** The second half of a restore, for the rows that `tombstoneLostRows` has skipped because the site has them again. */
+export function reinstateRows(table: FleetTable, source: Source, job: Job): Promise<void> {
+  return table.visit(job, "return", source, `${IS_TOMBSTONE} AND (${mayChange(source)})`, (rows) =>
     reinstate(
       table,
       source,
-      rows.map((row) => followEvents(row, source.history, job.startedAt)).filter(isCurrent),
+      rows.map((row) => followEvents(row, source.lineage, job.startedAt)).filter(isCurrent),
     ),
   );
 }
 
-function mayChange({ history }: Source): string {
+function mayChange({ lineage }: Source): string {
   const within = (column: string): string =>
-    `(${history.map(([first, last]) => `${column} BETWEEN ${first} AND ${last}`).join(" OR ")})`;
+    `(${lineage.map(([first, last]) => `${column} BETWEEN ${first} AND ${last}`).join(" OR ")})`;
   return `(gone_at IS NULL) <> ${within("_born")} OR _events IS NOT NULL
     OR (purged_at IS NOT NULL AND gone_at IS NULL AND NOT ${within("_changed")})`;
 }
 
 /** Removes the current rows that a snapshot did not have. The snapshot began at the position `since`. Resolves with their number. */
 export async function sweep(table: FleetTable, source: Source, since: number, job: Job): Promise<number> {
-  const { position, keepsPurged, history } = source;
+  const { position, keepsPurged, lineage } = source;
   const isMissing = `${IS_CURRENT} AND _changed NOT BETWEEN ${since} AND ${position}`;
   // If a restore has taken a row's key back, the row has arrived again under its earlier key.
   const hasArrivedAgain = ({ events }: RowVersion) =>
-    events.some(([kind, at]) => kind === "rekeyed" && !isWithin(history, at));
+    events.some(([kind, at]) => kind === "rekeyed" && !isWithin(lineage, at));
   let count = 0;
   await table.rewrite(job, "sweep", source, isMissing, (row) => {
     count += 1;
@@ -163,11 +168,11 @@ export function settle(table: FleetTable, source: Source, answer: Answer, job: J
   }));
 }
 
-/** Moves the odd values of purged and gone rows into their columns, whose types a person may have changed. No snapshot has these rows. */
+/** Moves the odd values of tombstones into their columns, whose types a person may have changed. No snapshot has these rows. */
 export function refit(table: FleetTable, source: Source, job: Job): Promise<void> {
-  return table.rewrite(job, "refit", source, `_odd IS NOT NULL AND NOT (${IS_CURRENT})`, (row) => {
-    reportMisfits(table, source, row.values, "former");
-    // A time, JSON or a key with a substitute stays in `_odd` for good, and all rows of a table may have one.
+  return table.rewrite(job, "refit", source, `_odd IS NOT NULL AND ${IS_TOMBSTONE}`, (row) => {
+    reportMisfits(table, source, row.values, "tombstone");
+    // A time, JSON or a key that shows a surrogate stays in `_odd` for good, and all rows of a table may have one.
     const mayMove = (name: string): boolean =>
       !row.shown.has(name) && !isRichType(table.typeOf(name) ?? "text");
     return row.oddColumns?.some(mayMove) ? row : null;

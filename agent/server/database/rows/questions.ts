@@ -24,7 +24,7 @@ export function declaredFor({ columns }: Batch, table: string): Redirects {
  * begins with a newer schema knows of no rename. It then lacks or drops one of head office's columns, and has a newer one.
  * What other sites say about their renames is no answer, because one site must not decide where another's values go.
  */
-export function findDoubts(
+export function findPossibleRenames(
   { schema, doubts }: TableState,
   next: SiteSchema,
   { columnNames: existing, addedNames }: Pick<FleetTable, "columnNames" | "addedNames">,

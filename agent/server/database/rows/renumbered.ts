@@ -88,21 +88,21 @@ async function markPairs(table: WritableTable, last: Source, entries: readonly E
   }
 }
 
-function judge(source: Source, former: StoredRow | undefined, arrived: StoredRow | undefined): Verdict {
-  if (former === undefined || !isJustPurged(source, former)) return { usesUp: "original", changed: [] };
-  if (arrived && isNewSale(source, former, arrived)) return { usesUp: "copy", changed: [] };
-  const marked = isDouble(former) ? [] : [markDouble(former, source.transaction)];
-  const copies = arrived ? [noteCopy(arrived, former)] : [];
+function judge(source: Source, tombstone: StoredRow | undefined, arrived: StoredRow | undefined): Verdict {
+  if (tombstone === undefined || !isJustPurged(source, tombstone)) return { usesUp: "original", changed: [] };
+  if (arrived && isNewSale(source, tombstone, arrived)) return { usesUp: "copy", changed: [] };
+  const marked = isDouble(tombstone) ? [] : [markDouble(tombstone, source.transaction)];
+  const copies = arrived ? [noteCopy(arrived, tombstone)] : [];
   return { usesUp: "both", changed: [...marked, ...copies] };
 }
 
 /** True for what a till does when it sells and then purges in one transaction. */
-function isNewSale(source: Source, former: RowVersion, arrived: RowVersion): boolean {
-  if (former.changed < arrived.born) return false;
-  if (source.transaction <= former.born && isJustPurged(source, arrived)) return true;
+function isNewSale(source: Source, tombstone: RowVersion, arrived: RowVersion): boolean {
+  if (tombstone.changed < arrived.born) return false;
+  if (source.transaction <= tombstone.born && isJustPurged(source, arrived)) return true;
   // The lines of two invoices are often alike. If the invoice is a copy, its lines inherit its mark.
   const differs = (column: string): boolean =>
-    !isDeepStrictEqual(former.values.get(column), arrived.values.get(column));
+    !isDeepStrictEqual(tombstone.values.get(column), arrived.values.get(column));
   return source.relations
     .from(source.table)
     .some(({ parent, columns }) => source.isKept(parent) && columns.some(differs));

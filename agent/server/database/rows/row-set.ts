@@ -1,7 +1,13 @@
 import { isDeepStrictEqual } from "node:util";
 import type { PlainValue, RowChange } from "../../../core/store/data/row-change.ts";
 import type { RowKey } from "../keys/row-key.ts";
-import { checkUnique, displace, displaceOrphans, moveChildren, shownIn } from "../keys/substitutes.ts";
+import {
+  assignSurrogateKey,
+  checkUnique,
+  detachOrphans,
+  moveChildren,
+  shownIn,
+} from "../keys/substitutes.ts";
 import {
   isDouble,
   isJustPurged,
@@ -18,6 +24,7 @@ import type { Source } from "./source.ts";
 import {
   type Content,
   isCurrent,
+  isTombstone,
   isWithin,
   MARKS,
   type RowEvent,
@@ -33,26 +40,26 @@ const EVENTS_MAX = 16;
 const NOTHING: RowVersion["shown"] = new Map();
 
 /**
- * Returns a row's events, including the purge that `purgedAt` shows. If there are too many, it forgets the oldest ones outside `history`. Only
+ * Returns a row's events, including the purge that `purgedAt` shows. If there are too many, it forgets the oldest ones outside `lineage`. Only
  * the restore of a backup from a long abandoned timeline would need those.
  */
-function eventsOf({ events, purgedAt, changed }: StoredRow, history: readonly Span[]): readonly RowEvent[] {
+function eventsOf({ events, purgedAt, changed }: StoredRow, lineage: readonly Span[]): readonly RowEvent[] {
   const isShown = ([kind, position]: RowEvent): boolean => kind === "purged" && position === changed;
   const all: readonly RowEvent[] =
     purgedAt === null ? events : [...events.filter((event) => !isShown(event)), ["purged", changed]];
   const weightOf = ([kind, position]: RowEvent): number =>
-    Number(MARKS.some((mark) => mark === kind) || isWithin(history, position));
+    Number(MARKS.some((mark) => mark === kind) || isWithin(lineage, position));
   return all
     .toSorted((one, other) => weightOf(one) - weightOf(other) || one[1] - other[1])
     .slice(-EVENTS_MAX);
 }
 
-/** Returns the row as its birth and its events within `history` have left it. A row that stays gone keeps its last state. */
-export function followEvents(row: StoredRow, history: readonly Span[], now: string): StoredRow {
-  const events = eventsOf(row, history);
+/** Returns the row as its birth and its events within `lineage` have left it. A row that stays gone keeps its last state. */
+export function followEvents(row: StoredRow, lineage: readonly Span[], now: string): StoredRow {
+  const events = eventsOf(row, lineage);
   const positionOf = (wanted: RowEvent[0]): number | undefined =>
-    events.find(([kind, position]) => kind === wanted && isWithin(history, position))?.[1];
-  if (!isWithin(history, row.born) && positionOf("revived") === undefined)
+    events.find(([kind, position]) => kind === wanted && isWithin(lineage, position))?.[1];
+  if (!isWithin(lineage, row.born) && positionOf("revived") === undefined)
     return { ...row, goneAt: row.goneAt ?? now };
   const purge = positionOf("purged");
   const purgedAt = purge === undefined ? null : (row.purgedAt ?? now);
@@ -85,9 +92,9 @@ function isLive(row: StoredRow): boolean {
 }
 
 /** True if the row's values are from an update that a restore has undone. The restore's snapshot has yet to correct them. */
-function hasUndoneUpdate({ isRestoring, history }: Source, { changed, events }: StoredRow): boolean {
+function hasUndoneUpdate({ isRestoring, lineage }: Source, { changed, events }: StoredRow): boolean {
   const isPurge = events.some(([kind, position]) => kind === "purged" && position === changed);
-  return isRestoring && !isWithin(history, changed) && !isPurge;
+  return isRestoring && !isWithin(lineage, changed) && !isPurge;
 }
 
 /** How a current row has come by its key. */
@@ -161,7 +168,7 @@ export class RowSet {
         ? shownIn(found, layout.key)
         : null;
     if (found && key !== newKey && source.keepsPurged)
-      row.events = [...eventsOf(row, source.history), ["rekeyed", position] as const].slice(-EVENTS_MAX);
+      row.events = [...eventsOf(row, source.lineage), ["rekeyed", position] as const].slice(-EVENTS_MAX);
     const old = found?.values;
     Object.assign(row, { key: newKey, keyTypes: to.types, changed: position, values });
     this.#checkMixed(source, to);
@@ -223,16 +230,17 @@ export class RowSet {
     this.added.push([source, row]);
     if (row.isExact) this.inserted.push([source, { ...row }]);
     else source.onAdded();
-    for (const former of this.#holdersOf(row)) {
-      if (mayHaveReturned(source, former, row)) Object.assign(former, markDouble(former, source.transaction));
-      if (markedAt(former) === source.transaction) Object.assign(row, noteCopy(row, former));
+    for (const tombstone of this.#holdersOf(row)) {
+      if (mayHaveReturned(source, tombstone, row))
+        Object.assign(tombstone, markDouble(tombstone, source.transaction));
+      if (markedAt(tombstone) === source.transaction) Object.assign(row, noteCopy(row, tombstone));
     }
   }
 
-  /** Returns the former rows that still show the key of `row`. */
+  /** Returns the tombstones that still show the key of `row`. */
   #holdersOf({ site, key }: StoredRow): readonly StoredRow[] {
     return this.#with(site, key).filter(
-      (other) => other.key === key && !isCurrent(other) && !other.isDisplaced && !other.isDeleted,
+      (other) => other.key === key && isTombstone(other) && !other.isDisplaced && !other.isDeleted,
     );
   }
 
@@ -271,11 +279,11 @@ export class RowSet {
     }
     const holders = this.#holdersOf(row);
     for (const holder of holders) {
-      displace(source, holder, holder.changed < earliest ? earliest : before);
+      assignSurrogateKey(source, holder, holder.changed < earliest ? earliest : before);
       this.changed.add(holder);
     }
     this.changed.add(Object.assign(row, { shown, isDisplaced: false }));
-    if (mayBeReused && holders.length === 0 && !source.isPublished) displaceOrphans(source, row, before);
+    if (mayBeReused && holders.length === 0 && !source.isPublished) detachOrphans(source, row, before);
     if (formerKey) moveChildren(source, formerKey, shownIn(row, source.layout.key), source.position);
   }
 
@@ -283,17 +291,17 @@ export class RowSet {
    * Finds a row that was marked as gone, but is in the restored backup after all. That can only be a row whose insert head office has not
    * seen. If there are several, the most likely is one with the same values, then the one that shares the most values, and then the oldest.
    * The site may have corrected the row after the backup, and a wrong choice overwrites another row, so a tie is a problem.
-   * In a published table, any former row with the key has returned.
+   * In a published table, any tombstone with the key has returned.
    */
   #revive(
-    { site, position, history, isRestoring, isPublished, onLost }: Source,
+    { site, position, lineage, isRestoring, isPublished, onLost }: Source,
     op: RowChange["op"],
     key: string,
     values: StoredRow["values"],
   ): StoredRow | undefined {
     const rows = this.#with(site, key).filter((row) =>
       isPublished
-        ? !isCurrent(row) && !row.isDeleted
+        ? isTombstone(row) && !row.isDeleted
         : isRestoring && op !== "insert" && row.goneAt !== null && !row.isExact,
     );
     const countShared = (row: StoredRow): number =>
@@ -303,7 +311,7 @@ export class RowSet {
     const row = same ?? likeliest;
     if (row === undefined) return undefined;
     if (!same && second && !isPublished && countShared(second) === countShared(row)) onLost();
-    const events: RowEvent[] = [...eventsOf(row, history), ["revived", position]];
+    const events: RowEvent[] = [...eventsOf(row, lineage), ["revived", position]];
     return Object.assign(row, { events: events.slice(-EVENTS_MAX), goneAt: null, purgedAt: null });
   }
 

@@ -91,7 +91,7 @@ export function withAddedAt(schema: SiteSchema, earlier: SiteSchema, position: n
   return { ...schema, columns };
 }
 
-/** A migration or a restore may take a foreign key's columns from the site. The former rows still have them, and must follow their parents. */
+/** A migration or a restore may take a foreign key's columns from the site. The tombstones still have them, and must follow their parents. */
 export function withFormerReferences(schema: SiteSchema, earlier: SiteSchema): SiteSchema {
   const isLost = (id: string) => !schema.columns.some((each) => each.id === id);
   const former = earlier.references.filter(({ columns }) => columns.some(isLost));

@@ -10,8 +10,8 @@ import { markedAt } from "./doubles.ts";
 import { FleetTable } from "./fleet-table.ts";
 import { Job, type Pass } from "./job.ts";
 import { HELP, type OpenTables } from "./open-tables.ts";
-import { bringBack, indexReferences, moveValues, settle, takeAway } from "./passes.ts";
-import { declaredFor, findDoubts, hasOpenForeignKey } from "./questions.ts";
+import { indexReferences, moveValues, reinstateRows, settle, tombstoneLostRows } from "./passes.ts";
+import { declaredFor, findPossibleRenames, hasOpenForeignKey } from "./questions.ts";
 import { Layout, REFERENCES_MAX, type SiteSchema, withRedirects } from "./site-schema.ts";
 import type { Source } from "./source.ts";
 import type { Span, StoredRow } from "./stored-row.ts";
@@ -36,7 +36,7 @@ export class SiteWork {
   readonly stream: SiteStream;
   readonly batch: Batch;
   readonly spellings: Spellings;
-  readonly #history: readonly Span[];
+  readonly #lineage: readonly Span[];
   readonly #keptTables: ReadonlySet<string>;
 
   constructor(tables: OpenTables, stream: SiteStream, batch: Batch, spellings: Spellings) {
@@ -44,7 +44,7 @@ export class SiteWork {
     this.stream = stream;
     this.batch = batch;
     this.spellings = spellings;
-    this.#history = stream.historyOf(batch);
+    this.#lineage = stream.lineageOf(batch);
     this.#keptTables = new Set(batch.keepPurged.map(asciiLowerCase));
   }
 
@@ -66,7 +66,7 @@ export class SiteWork {
       earliest: this.positionOf(id && (state.firstReset ?? id)),
       transaction: this.positionOf(transaction?.id ?? id),
       followsPurge: transaction?.hasPurged === true,
-      history: this.#history,
+      lineage: this.#lineage,
       keepsPurged: this.#keptTables.has(table),
       isPublished: schema.isPublished,
       isBlank: this.batch.ancestors?.length === 0,
@@ -116,7 +116,7 @@ export class SiteWork {
         state.isAmbiguous = true;
       },
       onMove: (move) => void state.moves.push(move),
-      onDisplaced: (hasSubstitute) => this.#noteDisplaced(state, hasSubstitute),
+      onKeyReused: (hasSurrogate) => this.#noteKeyReused(state, hasSurrogate),
     };
   }
 
@@ -167,7 +167,7 @@ export class SiteWork {
   }
 
   /**
-   * Makes the rows of all tables reflect the history of the batch's timeline. No row comes back until all that leave have left, because it
+   * Makes the rows of all tables reflect the lineage of the batch's timeline. No row comes back until all that leave have left, because it
    * takes its key back from those, and from their children.
    */
   async followRestore(): Promise<boolean> {
@@ -187,8 +187,8 @@ export class SiteWork {
           bookmark: null,
         });
     const passes: Record<"leave" | "return", Act> = {
-      leave: (table, source, job) => takeAway(table, source, ancestors === null, job),
-      return: bringBack,
+      leave: (table, source, job) => tombstoneLostRows(table, source, ancestors === null, job),
+      return: reinstateRows,
     };
     for (const pass of ["leave", "return"] as const)
       for (const state of this.stream.tables) {
@@ -206,7 +206,7 @@ export class SiteWork {
     const next = this.#redirect(state, table, schema);
     const before = Layout.of(state.schema);
     const after = Layout.of(next);
-    state.doubts = findDoubts(state, next, table);
+    state.doubts = findPossibleRenames(state, next, table);
     const { created } = stream;
     const room = Math.max(CROWDED.columns - table.columnNames.length, CROWDED.createdMax - created.columns);
     created.columns += await table.addColumns(
@@ -258,22 +258,22 @@ export class SiteWork {
     state.isAmbiguous ||= children.some(({ table }) => this.#keptTables.has(table));
   }
 
-  /** Decides whether a join to the table may be wrong, now that a former row has lost its key. */
-  #noteDisplaced(state: TableState, hasSubstitute: boolean): void {
+  /** Decides whether a join to the table may be wrong, now that a tombstone has lost its key. */
+  #noteKeyReused(state: TableState, hasSurrogate: boolean): void {
     const { relations } = this.stream;
     const { key } = Layout.of(state.schema);
     const shares = relations
       .from(state.table)
       .map(({ columns }) => key.filter((each) => columns.includes(each)).length);
-    // Without a substitute, two rows show one key. That is harmless only for a parent's details, such as an invoice's lines.
+    // Without a surrogate key, two rows show one key. That is harmless only for a parent's details, such as an invoice's lines.
     const isDetail = shares.some((count) => count > 0) && !shares.includes(key.length);
-    state.isAmbiguous ||= (!hasSubstitute && !isDetail) || relations.hasUndeclaredChild(state);
+    state.isAmbiguous ||= (!hasSurrogate && !isDetail) || relations.hasUndeclaredChild(state);
     // Such a table may have a foreign key to this one that head office does not follow.
     state.isAmbiguous ||= relations.tables.some(({ schema }) => schema.references.length === REFERENCES_MAX);
     for (const { child, unique } of relations.to(state.table)) {
       const other = this.stream.stateOf(child);
       // Until a question about the child is answered, its earlier rows may have their foreign key in another column.
-      state.isAmbiguous ||= (!hasSubstitute && unique === null) || hasOpenForeignKey(other, this.batch);
+      state.isAmbiguous ||= (!hasSurrogate && unique === null) || hasOpenForeignKey(other, this.batch);
       other.sinceReset &&= "keys reused";
     }
   }

@@ -19,11 +19,11 @@ export interface Source {
   readonly transaction: number;
   /** True if that transaction has purged a row before this message. */
   readonly followsPurge: boolean;
-  /** See `SiteStream.historyOf`. */
-  readonly history: readonly Span[];
+  /** See `SiteStream.lineageOf`. */
+  readonly lineage: readonly Span[];
   /** True if rows that the site deletes stay, as purged. */
   readonly keepsPurged: boolean;
-  /** True if head office owns the table. A key then always means the same row, so no row is displaced. */
+  /** True if head office owns the table. A key then always means the same row, so no row gets a surrogate key. */
   readonly isPublished: boolean;
   /** True if the site has begun this timeline without any data. */
   readonly isBlank: boolean;
@@ -69,8 +69,8 @@ export interface Source {
   readonly onAmbiguous: () => void;
   /** Called if the table's children must follow one of its keys. */
   readonly onMove: (move: Move) => void;
-  /** Called if a purged or gone row has lost its key to another. */
-  readonly onDisplaced: (hasSubstitute: boolean) => void;
+  /** Called if a tombstone has lost its key to another. */
+  readonly onKeyReused: (hasSurrogate: boolean) => void;
 }
 
 export function lastOfEachSite(sources: readonly Source[]): Iterable<Source> {

@@ -151,7 +151,7 @@ export class SqlTable {
     return this.#toRows(found);
   }
 
-  /** Reads the rows with these keys that a message may refer to, or displace. */
+  /** Reads the rows with these keys that a message may refer to, or take the key from. */
   async readByKey(keys: readonly (readonly [site: string, key: string])[]): Promise<readonly StoredRow[]> {
     const found = await this.transaction.queryEach(
       (v) => `SELECT ${this.#selection} FROM ${v} JOIN ${this.sqlName} AS t ON t.site = v.c0 AND t._key = v.c1

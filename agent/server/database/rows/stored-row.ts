@@ -4,20 +4,23 @@ import type { Cell } from "../database.ts";
 /** A range of positions, including both ends. */
 export type Span = readonly [first: number, last: number];
 
-export function isWithin(history: readonly Span[], position: number): boolean {
-  return history.some(([first, last]) => first <= position && position <= last);
+export function isWithin(lineage: readonly Span[], position: number): boolean {
+  return lineage.some(([first, last]) => first <= position && position <= last);
 }
 
-/** The kinds of events that `doubles.ts` describes. Unlike the others, they also count outside the site's history. */
+/** The kinds of events that `doubles.ts` describes. Unlike the others, they also count outside the site's lineage. */
 export const MARKS = ["double", "original", "returned", "copy"] as const;
 
-/** A row's event at a position. The event counts only while the site's history includes that position. */
+/** A row's event at a position. The event counts only while the site's lineage includes that position. */
 export type RowEvent = readonly [
   kind: "revived" | "purged" | "rekeyed" | (typeof MARKS)[number],
   position: number,
 ];
 
-/** A row at head office. A site may use a key again, so a row is identified by its site, its key and `born`. */
+/**
+ * A row at head office. A site may use a key again, so a row is identified by its site, its key and `born`. `trivet_history` stores these
+ * fields by name. docs/office-database.md has the states of a row, and the transitions between them.
+ */
 export interface RowVersion {
   readonly site: string;
   /** See `keyOf`. */
@@ -38,9 +41,9 @@ export interface RowVersion {
   events: readonly RowEvent[];
   /** The values that are not NULL, by the name of their column at head office. */
   values: ReadonlyMap<string, PlainValue>;
-  /** The substitutes that columns show in place of `values`. See `substitutes.ts`. A current row has only those of `showKeys` and `Spellings`. */
+  /** The surrogate keys that columns show in place of `values`. See `substitutes.ts`. A current row has only those of `showKeys` and `Spellings`. */
   shown: ReadonlyMap<string, PlainValue>;
-  /** True if another row has taken this one's key. */
+  /** True if another row has taken this tombstone's key. It then shows a surrogate key, if its key has room for one. */
   isDisplaced: boolean;
   /** The time at which head office wrote this version. */
   readonly storedAt: Cell;
@@ -60,8 +63,15 @@ export interface StoredRow extends RowVersion {
 
 /** The condition for the rows that the site has now. */
 export const IS_CURRENT = "gone_at IS NULL AND purged_at IS NULL";
+/** The condition for the purged and the gone rows. */
+export const IS_TOMBSTONE = `NOT (${IS_CURRENT})`;
 
 /** True if the site has the row now. */
 export function isCurrent({ goneAt, purgedAt }: RowVersion): boolean {
   return goneAt === null && purgedAt === null;
+}
+
+/** True if the row is purged or gone. */
+export function isTombstone(row: RowVersion): boolean {
+  return !isCurrent(row);
 }

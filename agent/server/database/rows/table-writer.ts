@@ -231,7 +231,7 @@ export class TableWriter {
     // The site has lost these rows with the reset, and their children too.
     const atReset = { ...source, keepsPurged, transaction: snapshot.transaction ?? source.transaction };
     const removed = await sweep(table, atReset, work.positionOf(since), job);
-    // These rows have passed for current until now, so they have not followed a parent that was displaced meanwhile.
+    // These rows have passed for current until now, so they have not followed a parent that has lost its key meanwhile.
     state.isAmbiguous ||= keepsPurged && removed > 0 && state.sinceReset === "keys reused";
     // The missed row may be one of the tombstones under another key, and may have been inserted again since.
     if (state.hasMissedPurge && (removed > 0 || restoredAt !== null)) source.onLost();

@@ -11,13 +11,13 @@ import { isWithin, type RowVersion, type StoredRow } from "./stored-row.ts";
  */
 
 /**
- * Returns the entry for a row that is about to be written, or null if it needs none. A write moves the row's last change into the site's history,
+ * Returns the entry for a row that is about to be written, or null if it needs none. A write moves the row's last change into the site's lineage,
  * so no loss is recorded twice.
  */
 export function findUndone(
   table: string,
   row: StoredRow,
-  { history, isRestoring, knowsAllRows }: Source,
+  { lineage, isRestoring, knowsAllRows }: Source,
   now: string,
 ): Cells | null {
   const { stored, isDeleted } = row;
@@ -26,7 +26,7 @@ export function findUndone(
     return isRestoring && knowsAllRows && !row.isExact
       ? [row.site, table, row.key, now, null, toJson(row)]
       : null;
-  if (isWithin(history, stored.changed)) return null;
+  if (isWithin(lineage, stored.changed)) return null;
   const isOverwritten = row.changed !== stored.changed && !isDeepStrictEqual(row.values, stored.values);
   if (!isDeleted && !isOverwritten) return null;
   return [row.site, table, stored.key, now, toJson(stored), isDeleted ? null : toJson(row)];
