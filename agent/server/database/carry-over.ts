@@ -1,17 +1,17 @@
 import { quoteName } from "../../core/store/sql/sql-tokens.ts";
 import { invariant } from "../../platform/invariant.ts";
+import { fromCell, isMisfit, OWN_COLUMNS, tableNameOf } from "./columns/columns.ts";
+import { isRichType } from "./columns/rich-types.ts";
+import { Layout } from "./columns/site-schema.ts";
 import type { Cells, ColumnType, Transaction } from "./database.ts";
 import { PAGE_ROWS } from "./history.ts";
+import { setCell } from "./large-values/large-cells.ts";
+import { omittedIn } from "./large-values/omitted.ts";
 import { MIGRATIONS } from "./migrations.ts";
 import type { OfficeStore } from "./office-store.ts";
-import { fromCell, isMisfit, OWN_COLUMNS, tableNameOf } from "./rows/columns.ts";
-import { FleetTable } from "./rows/fleet-table.ts";
-import { setCell } from "./rows/large-cells.ts";
-import { omittedIn } from "./rows/omitted.ts";
-import { isRichType } from "./rows/rich-types.ts";
-import { Layout } from "./rows/site-schema.ts";
-import { defineTable, isAt } from "./rows/sql-table.ts";
 import { SiteStream } from "./site-stream.ts";
+import { FleetTable } from "./tables/fleet-table.ts";
+import { defineTable, isAt } from "./tables/sql-table.ts";
 
 /** Copies head office's data from SQLite to PostgreSQL. The sites could send only the rows that they still have. */
 

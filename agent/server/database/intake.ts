@@ -6,11 +6,11 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { type Batch, type Receipt, type SentMessage, STORED } from "../../protocol/link/private-message.ts";
 import { type Cells, storable, storableJson, type Transaction } from "./database.ts";
 import { replaceKey, type SiteKeys } from "./replace-key.ts";
-import { OpenTables, type Refusals } from "./rows/open-tables.ts";
-import type { Sized, Writing } from "./rows/sql-table.ts";
 import { TableWriter } from "./rows/table-writer.ts";
 import { addEvents } from "./schema.ts";
 import { SiteStream, type TimelineState } from "./site-stream.ts";
+import { OpenTables, type Refusals } from "./tables/open-tables.ts";
+import type { Sized, Writing } from "./tables/sql-table.ts";
 
 /** The end of the year 9999. A site's clock may show anything. */
 const TIME_MAX = 253_402_300_799_999;

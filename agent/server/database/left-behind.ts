@@ -1,10 +1,10 @@
 import { count } from "../../platform/text/count.ts";
+import { tableNameOf } from "./columns/columns.ts";
 import type { Transaction } from "./database.ts";
 import type { OfficeStore } from "./office-store.ts";
-import { tableNameOf } from "./rows/columns.ts";
-import { FleetTable } from "./rows/fleet-table.ts";
 import { IS_TOMBSTONE } from "./rows/stored-row.ts";
 import { SiteStream } from "./site-stream.ts";
+import { FleetTable } from "./tables/fleet-table.ts";
 
 /**
  * A PostgreSQL database that is in use cannot take the SQLite file's rows. It has numbered the sites' timelines on its own, and may have given

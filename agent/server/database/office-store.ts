@@ -8,9 +8,9 @@ import { DAY_MS, HISTORY_DAYS } from "./history.ts";
 import { Intake } from "./intake.ts";
 import { replaceKey, type SiteKeys } from "./replace-key.ts";
 import type { Answer } from "./rows/doubles.ts";
-import type { Refusals } from "./rows/open-tables.ts";
 import { migrate } from "./schema.ts";
 import { SiteStream } from "./site-stream.ts";
+import type { Refusals } from "./tables/open-tables.ts";
 
 /** How long one call of `store` may keep other sites waiting. See `Job`. */
 const SLICE_MS = 3_000;

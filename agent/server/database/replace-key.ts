@@ -4,13 +4,13 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ReplacedKey } from "../../protocol/documents/order.ts";
 import { forgetHistorySince } from "./history.ts";
 import { forgetReferences } from "./keys/reference-index.ts";
-import { FleetTable } from "./rows/fleet-table.ts";
-import { forgetAllValues } from "./rows/omitted.ts";
-import { rollBackSome } from "./rows/roll-back.ts";
-import type { Writing } from "./rows/sql-table.ts";
+import { forgetAllValues } from "./large-values/omitted.ts";
 import { forgetUndoneSince } from "./rows/undone.ts";
 import { addEvents } from "./schema.ts";
 import type { SiteStream } from "./site-stream.ts";
+import { FleetTable } from "./tables/fleet-table.ts";
+import { rollBackSome } from "./tables/roll-back.ts";
+import type { Writing } from "./tables/sql-table.ts";
 
 /** What `fleet.json` says about a site's keys. */
 export interface SiteKeys {

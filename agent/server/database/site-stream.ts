@@ -9,14 +9,13 @@ import {
   type SentMessage,
   type ValueRequest,
 } from "../../protocol/link/private-message.ts";
-
+import { NO_SCHEMA, type Redirects, type SiteSchema } from "./columns/site-schema.ts";
 import type { Cells, Transaction } from "./database.ts";
 import { addHistory, type OldVersion, pruneHistory, readValueAt, type SiteValue } from "./history.ts";
 import { type KeyChange, type Move, Relations } from "./keys/relations.ts";
 import type { Verified } from "./reports/views.ts";
 import type { Answer } from "./rows/doubles.ts";
 import type { Bookmark } from "./rows/job.ts";
-import { NO_SCHEMA, type Redirects, type SiteSchema } from "./rows/site-schema.ts";
 import type { Span } from "./rows/stored-row.ts";
 
 /** A site that was restored every week for twenty years stays below this. With `all`, a position is still a safe integer. */

@@ -1,6 +1,6 @@
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { tableNameOf } from "./columns/columns.ts";
 import type { ColumnType, Transaction } from "./database.ts";
-import { tableNameOf } from "./rows/columns.ts";
 
 /**
  * Converts what commit 53a7e0c1 has stored to version 2 of the schema: the sites' tables, and the JSON in the collector's own. It spells

@@ -1,6 +1,6 @@
 import { quoteName, quoteText } from "../../core/store/sql/sql-tokens.ts";
+import { columnNameOf, tableNameOf } from "./columns/columns.ts";
 import type { Transaction } from "./database.ts";
-import { columnNameOf, tableNameOf } from "./rows/columns.ts";
 
 /** Converts the sites' tables to version 3 of the schema, and asks for a snapshot of those that version 2 may have got wrong. */
 

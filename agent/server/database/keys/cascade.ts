@@ -1,13 +1,13 @@
 import { PAGE_ROWS } from "../history.ts";
 import { markedAt, unmarkDouble } from "../rows/doubles.ts";
-import type { FleetTable } from "../rows/fleet-table.ts";
-import type { OpenTables } from "../rows/open-tables.ts";
 import type { Source } from "../rows/source.ts";
 import { isCurrent, type StoredRow } from "../rows/stored-row.ts";
 import type { SiteStream, TableState } from "../site-stream.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
+import type { OpenTables } from "../tables/open-tables.ts";
 import { takeReferrers } from "./reference-index.ts";
 import { type Move, targetOf } from "./relations.ts";
-import { moveChildren, showing, shownIn } from "./substitutes.ts";
+import { moveChildren, showing, shownIn } from "./surrogate-keys.ts";
 
 /** See `SiteWork`. */
 export interface Work {

@@ -1,12 +1,12 @@
 import { isDeepStrictEqual } from "node:util";
 import { keyOf, type PlainValue } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
-import type { FleetTable } from "../rows/fleet-table.ts";
 import type { Source } from "../rows/source.ts";
 import { isCurrent, isTombstone, type RowVersion, type StoredRow } from "../rows/stored-row.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
 import { foldKey, foldSql, isAlike, isInvalidText } from "./collations.ts";
 import type { Link } from "./relations.ts";
-import { shownIn } from "./substitutes.ts";
+import { shownIn } from "./surrogate-keys.ts";
 
 type Key = readonly PlainValue[];
 

@@ -5,7 +5,7 @@ import type { RowPlace } from "../rows/job.ts";
 import type { Source } from "../rows/source.ts";
 import { isCurrent, type StoredRow } from "../rows/stored-row.ts";
 import { type Move, targetOf } from "./relations.ts";
-import { shownIn } from "./substitutes.ts";
+import { shownIn } from "./surrogate-keys.ts";
 
 /**
  * `trivet_reference` finds the tombstones that refer to a key. A real index would do, but building one locks a table that all sites

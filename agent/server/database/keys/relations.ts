@@ -1,7 +1,7 @@
 import { hash } from "node:crypto";
 import type { PlainValue, Reference } from "../../../core/store/data/row-change.ts";
-import { tableNameOf } from "../rows/columns.ts";
-import { Layout, type SiteSchema } from "../rows/site-schema.ts";
+import { tableNameOf } from "../columns/columns.ts";
+import { Layout, type SiteSchema } from "../columns/site-schema.ts";
 
 /** A foreign key between two tables that a site sends. The tables are named as in `TableState`, and the columns as at head office. */
 export interface Link {

@@ -9,8 +9,8 @@ import {
   valuesOf,
 } from "../../../core/store/data/row-change.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { isNumberType, toBlobLiteral, toCell } from "../columns/columns.ts";
 import type { ColumnType } from "../database.ts";
-import { isNumberType, toBlobLiteral, toCell } from "../rows/columns.ts";
 import type { Source } from "../rows/source.ts";
 import type { RowVersion } from "../rows/stored-row.ts";
 

@@ -1,19 +1,19 @@
 import { isDeepStrictEqual } from "node:util";
 import type { PlainValue } from "../../../core/store/data/row-change.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { approximate, isNumberType } from "../columns/columns.ts";
+import { Layout } from "../columns/site-schema.ts";
 import { PAGE_ROWS } from "../history.ts";
-import { approximate, isNumberType } from "../rows/columns.ts";
-import type { FleetTable } from "../rows/fleet-table.ts";
 import type { Job, Pass, RowPlace } from "../rows/job.ts";
-import { Layout } from "../rows/site-schema.ts";
 import type { Source } from "../rows/source.ts";
 import { isCurrent, isTombstone, type StoredRow } from "../rows/stored-row.ts";
 import type { SiteStream, TableState } from "../site-stream.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
 import type { Work as CascadeWork } from "./cascade.ts";
 import { foldKey } from "./collations.ts";
 import { Parents, valuesIn } from "./parents.ts";
 import type { KeyChange, Link } from "./relations.ts";
-import { showing, shownIn } from "./substitutes.ts";
+import { showing, shownIn } from "./surrogate-keys.ts";
 
 /**
  * If a key has a collation, a site lets 'TEA' refer to 'Tea', while a join at head office compares exactly. So such a foreign key shows its

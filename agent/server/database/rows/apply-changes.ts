@@ -1,15 +1,15 @@
 import { type PlainValue, type Row, type RowChange, toPlain } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { isJunk, isMisfit } from "../columns/columns.ts";
+import { isRichType } from "../columns/rich-types.ts";
+import { markRenumbered } from "../duplicates/renumbered.ts";
 import { hasLaterReferrer } from "../keys/reference-index.ts";
 import { keysOf, showKeys } from "../keys/row-key.ts";
-import { isJunk, isMisfit } from "./columns.ts";
+import { addWishes, toWishes } from "../large-values/omitted.ts";
+import type { SqlTable, WritableTable } from "../tables/sql-table.ts";
 import type { Sourced } from "./doubles.ts";
-import { addWishes, toWishes } from "./omitted.ts";
-import { markRenumbered } from "./renumbered.ts";
-import { isRichType } from "./rich-types.ts";
 import { RowSet } from "./row-set.ts";
 import { lastOfEachSite, type Source } from "./source.ts";
-import type { SqlTable, WritableTable } from "./sql-table.ts";
 import { type Content, IS_CURRENT, isCurrent, type StoredRow } from "./stored-row.ts";
 
 export type QueuedChange = readonly [Source, RowChange];

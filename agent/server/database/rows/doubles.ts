@@ -1,6 +1,6 @@
 import { isDeepStrictEqual } from "node:util";
 import { foldKey } from "../keys/collations.ts";
-import { shownIn } from "../keys/substitutes.ts";
+import { shownIn } from "../keys/surrogate-keys.ts";
 import type { Source } from "./source.ts";
 import { isWithin, type RowEvent, type RowVersion, type Span, type StoredRow } from "./stored-row.ts";
 

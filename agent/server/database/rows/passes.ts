@@ -6,8 +6,13 @@ import {
   toPlain,
 } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { holds } from "../columns/columns.ts";
+import { isRichType } from "../columns/rich-types.ts";
+import { hasEntry } from "../duplicates/pairs.ts";
+import { markRenumberedAgain } from "../duplicates/renumbered.ts";
+import { omittedSize } from "../large-values/omitted.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
 import { reinstate, reportMisfits } from "./apply-changes.ts";
-import { holds } from "./columns.ts";
 import {
   type Answer,
   forgetCopy,
@@ -18,12 +23,7 @@ import {
   noteCopyOfAny,
   unmarkDouble,
 } from "./doubles.ts";
-import type { FleetTable } from "./fleet-table.ts";
 import type { Job } from "./job.ts";
-import { omittedSize } from "./omitted.ts";
-import { hasEntry } from "./pairs.ts";
-import { markRenumberedAgain } from "./renumbered.ts";
-import { isRichType } from "./rich-types.ts";
 import { followEvents } from "./row-set.ts";
 import type { Source } from "./source.ts";
 import { IS_CURRENT, IS_TOMBSTONE, isCurrent, isWithin, type RowVersion } from "./stored-row.ts";

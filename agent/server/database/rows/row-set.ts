@@ -7,7 +7,7 @@ import {
   detachOrphans,
   moveChildren,
   shownIn,
-} from "../keys/substitutes.ts";
+} from "../keys/surrogate-keys.ts";
 import {
   isDouble,
   isJustPurged,

@@ -1,5 +1,5 @@
+import type { Layout } from "../columns/site-schema.ts";
 import type { Move, Relations } from "../keys/relations.ts";
-import type { Layout } from "./site-schema.ts";
 import type { Span, StoredRow } from "./stored-row.ts";
 
 /** Where a change comes from. */

@@ -41,7 +41,7 @@ export interface RowVersion {
   events: readonly RowEvent[];
   /** The values that are not NULL, by the name of their column at head office. */
   values: ReadonlyMap<string, PlainValue>;
-  /** The surrogate keys that columns show in place of `values`. See `substitutes.ts`. A current row has only those of `showKeys` and `Spellings`. */
+  /** The surrogate keys that columns show in place of `values`. See `surrogate-keys.ts`. A current row has only those of `showKeys` and `Spellings`. */
   shown: ReadonlyMap<string, PlainValue>;
   /** True if another row has taken this tombstone's key. It then shows a surrogate key, if its key has room for one. */
   isDisplaced: boolean;

@@ -2,22 +2,8 @@ import type { Column, RowChange, TableChange } from "../../../core/store/data/ro
 import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import { count } from "../../../platform/text/count.ts";
 import type { Batch, SentMessage } from "../../../protocol/link/private-message.ts";
-import { storable } from "../database.ts";
-import { PAGE_ROWS } from "../history.ts";
-import { cascade } from "../keys/cascade.ts";
-import { Spellings } from "../keys/spellings.ts";
-import type { SiteEvent } from "../schema.ts";
-import type { SiteStream, TableState } from "../site-stream.ts";
-import { markArrivals } from "./arrivals.ts";
-import { tableNameOf } from "./columns.ts";
-import { FleetTable } from "./fleet-table.ts";
-import { inheritMarks } from "./inherit-marks.ts";
-import { Job } from "./job.ts";
-import { exchangeValues } from "./large-values.ts";
-import { giveUp, HELP, type OpenTables } from "./open-tables.ts";
-import { parseChange } from "./parse-change.ts";
-import { computeChecksums, fill, refit, removeRekeyed, renewDigests, sweep } from "./passes.ts";
-import { declaredFor, findQuestion } from "./questions.ts";
+import { tableNameOf } from "../columns/columns.ts";
+import { declaredFor, findQuestion } from "../columns/questions.ts";
 import {
   Layout,
   toSiteColumn,
@@ -26,10 +12,24 @@ import {
   withColumn,
   withFormerReferences,
   withRedirects,
-} from "./site-schema.ts";
+} from "../columns/site-schema.ts";
+import { storable } from "../database.ts";
+import { markArrivals } from "../duplicates/arrivals.ts";
+import { inheritMarks } from "../duplicates/inherit-marks.ts";
+import { PAGE_ROWS } from "../history.ts";
+import { cascade } from "../keys/cascade.ts";
+import { Spellings } from "../keys/spellings.ts";
+import { exchangeValues } from "../large-values/large-values.ts";
+import type { SiteEvent } from "../schema.ts";
+import type { SiteStream, TableState } from "../site-stream.ts";
+import { FleetTable } from "../tables/fleet-table.ts";
+import { giveUp, HELP, type OpenTables } from "../tables/open-tables.ts";
+import { createTable } from "../tables/sql-table.ts";
+import { Job } from "./job.ts";
+import { parseChange } from "./parse-change.ts";
+import { computeChecksums, fill, refit, removeRekeyed, renewDigests, sweep } from "./passes.ts";
 import { CREATED_MAX, SiteWork } from "./site-work.ts";
 import type { Source } from "./source.ts";
-import { createTable } from "./sql-table.ts";
 import { countUndone } from "./undone.ts";
 
 /** After this many incomplete snapshots in a row, head office stops asking. A row may be too large to send. */

@@ -9,12 +9,12 @@ import {
   type ValueRequest,
 } from "../../../protocol/link/private-message.ts";
 import type { Cells, Transaction } from "../database.ts";
+import type { RowPlace } from "../rows/job.ts";
+import type { SiteWork } from "../rows/site-work.ts";
+import type { Source } from "../rows/source.ts";
 import type { TableState } from "../site-stream.ts";
-import type { FleetTable } from "./fleet-table.ts";
-import type { RowPlace } from "./job.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
 import { hasCell, keepValues, setCell } from "./large-cells.ts";
-import type { SiteWork } from "./site-work.ts";
-import type { Source } from "./source.ts";
 
 /**
  * The message about a large row has only the sizes of its large values. Head office asks for those in its receipts, and the site sends them in

@@ -3,11 +3,11 @@ import type { PlainValue } from "../../../core/store/data/row-change.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { Cells, Transaction } from "../database.ts";
 import { PAGE_ROWS } from "../history.ts";
-import { isComparable } from "./doubles.ts";
-import type { RowPlace } from "./job.ts";
-import type { Source } from "./source.ts";
-import type { SqlTable, WritableTable } from "./sql-table.ts";
-import type { RowVersion, StoredRow } from "./stored-row.ts";
+import { isComparable } from "../rows/doubles.ts";
+import type { RowPlace } from "../rows/job.ts";
+import type { Source } from "../rows/source.ts";
+import type { RowVersion, StoredRow } from "../rows/stored-row.ts";
+import type { SqlTable, WritableTable } from "../tables/sql-table.ts";
 
 /**
  * Pairs rows with their copies under other keys, by a digest of their other values. The rows may be too many for the memory, and may arrive in

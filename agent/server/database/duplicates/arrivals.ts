@@ -8,9 +8,11 @@ import {
   noteCopy,
   noteCopyOfAny,
   positionOf,
-} from "./doubles.ts";
-import type { FleetTable } from "./fleet-table.ts";
-import type { Job } from "./job.ts";
+} from "../rows/doubles.ts";
+import type { Job } from "../rows/job.ts";
+import type { Source } from "../rows/source.ts";
+import { IS_TOMBSTONE, type StoredRow } from "../rows/stored-row.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
 import {
   addEntries,
   deleteAllEntries,
@@ -21,8 +23,6 @@ import {
   toEntry,
   toEntryCells,
 } from "./pairs.ts";
-import type { Source } from "./source.ts";
-import { IS_TOMBSTONE, type StoredRow } from "./stored-row.ts";
 
 /**
  * An *arrival* is a row that has come without its insert, or a marked row that a restore has made current again. Head office may have it once

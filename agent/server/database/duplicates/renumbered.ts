@@ -1,6 +1,10 @@
 import { isDeepStrictEqual } from "node:util";
 import type { Cells } from "../database.ts";
-import { isDouble, isJustPurged, markDouble, noteCopy, type Sourced } from "./doubles.ts";
+import { isDouble, isJustPurged, markDouble, noteCopy, type Sourced } from "../rows/doubles.ts";
+import type { RowSet } from "../rows/row-set.ts";
+import { lastOfEachSite, type Source } from "../rows/source.ts";
+import { isCurrent, type RowVersion, type StoredRow } from "../rows/stored-row.ts";
+import type { WritableTable } from "../tables/sql-table.ts";
 import {
   addEntries,
   deleteEarlierEntries,
@@ -12,10 +16,6 @@ import {
   toEntryCells,
   type Verdict,
 } from "./pairs.ts";
-import type { RowSet } from "./row-set.ts";
-import { lastOfEachSite, type Source } from "./source.ts";
-import type { WritableTable } from "./sql-table.ts";
-import { isCurrent, type RowVersion, type StoredRow } from "./stored-row.ts";
 
 /**
  * A transaction *renumbers* a row if it purges it and inserts its values under another key, in either order. Each row that the site's last

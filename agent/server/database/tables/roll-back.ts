@@ -1,7 +1,7 @@
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { takeRowsAt } from "../history.ts";
-import { setCell } from "./large-cells.ts";
-import { takeOldValue } from "./old-values.ts";
+import { setCell } from "../large-values/large-cells.ts";
+import { takeOldValue } from "../large-values/old-values.ts";
 import { decodeVersion } from "./row-cells.ts";
 import type { SqlTable } from "./sql-table.ts";
 

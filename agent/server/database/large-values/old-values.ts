@@ -1,7 +1,7 @@
 import { bytesToPlain, type PlainValue } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import type { ColumnType, Transaction } from "../database.ts";
-import type { RowPlace } from "./job.ts";
+import type { RowPlace } from "../rows/job.ts";
 
 /**
  * A row's history has only the sizes of its large values. So `trivet_old_value` keeps what was in such a column before a site replaced or

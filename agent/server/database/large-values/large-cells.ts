@@ -1,12 +1,12 @@
 import type { PlainValue } from "../../../core/store/data/row-change.ts";
 import { quoteName } from "../../../core/store/sql/sql-tokens.ts";
-import { approximate, toCell } from "./columns.ts";
-import type { RowPlace } from "./job.ts";
+import { approximate, toCell } from "../columns/columns.ts";
+import type { RowPlace } from "../rows/job.ts";
+import type { Source } from "../rows/source.ts";
+import { isCurrent, isTombstone, type RowVersion, type StoredRow } from "../rows/stored-row.ts";
+import { isAt, type SqlTable } from "../tables/sql-table.ts";
 import { keepOldValues } from "./old-values.ts";
 import { forgetValues, isOmittedIn, omittedIn, omittedSize } from "./omitted.ts";
-import type { Source } from "./source.ts";
-import { isAt, type SqlTable } from "./sql-table.ts";
-import { isCurrent, isTombstone, type RowVersion, type StoredRow } from "./stored-row.ts";
 
 /** The cells that hold large values. A row in memory has only their sizes, so they are read and written apart from it. */
 

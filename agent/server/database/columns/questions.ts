@@ -2,8 +2,8 @@ import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import { COLUMNS_MAX } from "../../../core/store/stream/capture-sql.ts";
 import type { Batch } from "../../../protocol/link/private-message.ts";
 import type { TableState } from "../site-stream.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";
-import type { FleetTable } from "./fleet-table.ts";
 import { Layout, type Redirects, type SiteColumn, type SiteSchema } from "./site-schema.ts";
 
 /** What head office cannot decide about a migration. A question is a problem of the site until a person has answered it. */

@@ -1,12 +1,12 @@
 import type { Column } from "../../../core/store/data/row-change.ts";
 import { quoteName, quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { columnNameOf, columnTypeOf, OWN_COLUMNS } from "../columns/columns.ts";
 import { type Cells, type ColumnType, type Transaction, VALUE_TYPES } from "../database.ts";
 import { PAGE_ROWS } from "../history.ts";
-import { columnNameOf, columnTypeOf, OWN_COLUMNS } from "./columns.ts";
-import type { Job, RowPlace } from "./job.ts";
-import { isOmittedIn, mayBeLarge, omittedIn } from "./omitted.ts";
+import { isOmittedIn, mayBeLarge, omittedIn } from "../large-values/omitted.ts";
+import type { Job, RowPlace } from "../rows/job.ts";
+import type { RowVersion, StoredRow } from "../rows/stored-row.ts";
 import { fromCells, type TypedColumns, toCells } from "./row-cells.ts";
-import type { RowVersion, StoredRow } from "./stored-row.ts";
 
 /** PostgreSQL allows 1,600 columns in a table, and SQLite 2,000. */
 const COLUMNS_MAX = 1_000;

@@ -3,8 +3,8 @@ import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
 import { writeJson } from "../../../platform/encoding/write-json.ts";
 import type { ValuePlace } from "../../../protocol/link/private-message.ts";
 import type { Cells, ColumnType, Transaction } from "../database.ts";
-import type { Source } from "./source.ts";
-import type { RowVersion } from "./stored-row.ts";
+import type { Source } from "../rows/source.ts";
+import type { RowVersion } from "../rows/stored-row.ts";
 
 /**
  * A large value is only in its column, once it has arrived. In memory and in the history, a row has just the size that its message had, so a

@@ -1,9 +1,9 @@
 import type { PlainValue } from "../../../core/store/data/row-change.ts";
 import { parseJsonObject } from "../../../platform/encoding/codec.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
+import { approximate, fromCell, OWN_COLUMNS, toCell } from "../columns/columns.ts";
 import type { Cells, ColumnType } from "../database.ts";
-import { approximate, fromCell, OWN_COLUMNS, toCell } from "./columns.ts";
-import type { RowVersion, StoredRow } from "./stored-row.ts";
+import type { RowVersion, StoredRow } from "../rows/stored-row.ts";
 
 /** How a row is stored: in its table as cells, first those of `OWN_COLUMNS`, and in the history as JSON. */
 

@@ -1,7 +1,7 @@
 import { isTrivetError } from "../../../platform/trivet-error.ts";
+import { tableNameOf } from "../columns/columns.ts";
 import type { Transaction } from "../database.ts";
 import type { TableState } from "../site-stream.ts";
-import { tableNameOf } from "./columns.ts";
 import { FleetTable } from "./fleet-table.ts";
 import type { Writing } from "./sql-table.ts";
 

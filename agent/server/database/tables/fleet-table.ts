@@ -1,18 +1,18 @@
 import type { Column, RowChange } from "../../../core/store/data/row-change.ts";
 import { invariant } from "../../../platform/invariant.ts";
+import { OWN_COLUMNS } from "../columns/columns.ts";
 import type { Cells } from "../database.ts";
 import { addHistory, PAGE_ROWS } from "../history.ts";
 import { addReferences, referencesOf } from "../keys/reference-index.ts";
-import { applyChanges, type QueuedChange } from "./apply-changes.ts";
-import { OWN_COLUMNS } from "./columns.ts";
-import { isDouble } from "./doubles.ts";
-import type { Job, Pass } from "./job.ts";
-import { followLargeValues, keepReplacedValues } from "./large-cells.ts";
+import { followLargeValues, keepReplacedValues } from "../large-values/large-cells.ts";
+import { applyChanges, type QueuedChange } from "../rows/apply-changes.ts";
+import { isDouble } from "../rows/doubles.ts";
+import type { Job, Pass } from "../rows/job.ts";
+import type { Source } from "../rows/source.ts";
+import type { StoredRow } from "../rows/stored-row.ts";
+import { addUndone, findUndone } from "../rows/undone.ts";
 import { encodeVersion } from "./row-cells.ts";
-import type { Source } from "./source.ts";
 import { SqlTable, type Writing } from "./sql-table.ts";
-import type { StoredRow } from "./stored-row.ts";
-import { addUndone, findUndone } from "./undone.ts";
 
 /**
  * A table at head office with the rows of all sites, for the time of one transaction. It collects changes, and writes them in bulk. Every

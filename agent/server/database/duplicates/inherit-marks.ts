@@ -1,10 +1,10 @@
 import { Parents } from "../keys/parents.ts";
+import { IS_DOUBLE, isDouble, markDouble, markedAt, unmarkDouble } from "../rows/doubles.ts";
+import type { SiteWork } from "../rows/site-work.ts";
+import type { Source } from "../rows/source.ts";
+import { isTombstone, type StoredRow } from "../rows/stored-row.ts";
 import { awaitsMarks, type SiteStream, type TableState } from "../site-stream.ts";
-import { IS_DOUBLE, isDouble, markDouble, markedAt, unmarkDouble } from "./doubles.ts";
-import type { FleetTable } from "./fleet-table.ts";
-import type { SiteWork } from "./site-work.ts";
-import type { Source } from "./source.ts";
-import { isTombstone, type StoredRow } from "./stored-row.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
 
 /**
  * A child's own values cannot show that it was copied with its parent: its foreign key has changed, and the lines of two invoices are often
