@@ -167,7 +167,8 @@ export class SiteStream {
 
   private constructor([site, batches, backlog, receivedAt, tables, columns, timelines, states, keys]: Cells) {
     this.site = `${site}`;
-    [this.batches, this.backlog] = [Number(batches), Number(backlog)];
+    this.batches = Number(batches);
+    this.backlog = Number(backlog);
     this.receivedAt = receivedAt ? `${receivedAt}` : null;
     this.created = { tables: Number(tables), columns: Number(columns) };
     this.#timelines = JSON.parse(`${timelines}`);

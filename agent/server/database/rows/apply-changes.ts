@@ -13,33 +13,40 @@ import { lastOfEachSite, type Source } from "./source.ts";
 import { type Content, IS_CURRENT, isCurrent, type StoredRow } from "./stored-row.ts";
 
 export type QueuedChange = readonly [Source, RowChange];
+type QueuedPut = readonly [Source, Exclude<RowChange, { op: "delete" }>];
 
 /** Applies the changes in memory, with one statement each to read, delete and write their rows. */
 export async function applyChanges(table: WritableTable, queued: readonly QueuedChange[]): Promise<void> {
   const changes = queued.map(([source, change]) => ({ source, change, keys: keysOf(change) }));
   const wanted = changes.flatMap(({ source, keys }) => keys.map(({ text }) => [source.site, text] as const));
   const rows = new RowSet(await table.readByKey(wanted), table.writing.now);
-  const lastChanges = new Map<StoredRow, readonly [Source, Exclude<RowChange, { op: "delete" }>]>();
+  const lastChanges = new Map<StoredRow, QueuedPut>();
   for (const { source, change, keys } of changes) {
-    if (change.op === "delete")
+    if (change.op === "delete") {
       rows.delete(change.replaced ? { ...source, keepsPurged: false } : source, keys[0]);
-    else
-      lastChanges.set(rows.put(source, change.op, keys, toContent(table, source, change.row)), [
-        source,
-        change,
-      ]);
+      continue;
+    }
+    const row = rows.put(source, change.op, keys, toContent(table, source, change.row));
+    lastChanges.set(row, [source, change]);
   }
   await table.write([...rows.changed]);
-  const wishes = [...lastChanges].flatMap(([row, [source, change]]) =>
-    isCurrent(row) && !row.isDeleted ? toWishes(source, change, row, (column) => table.typeOf(column)) : [],
-  );
-  for (const wish of wishes) table.writing.onWritten(`${wish[0]}`, wish);
-  await addWishes(table.transaction, wishes);
+  await requestLargeValues(table, lastChanges);
   await markRenumbered(table, rows);
   for (const source of lastOfEachSite(changes.map(({ source }) => source))) {
     await checkRichKeys(table, source);
     await checkRestoredParents(table, source, rows.added);
   }
+}
+
+async function requestLargeValues(
+  table: SqlTable,
+  lastChanges: ReadonlyMap<StoredRow, QueuedPut>,
+): Promise<void> {
+  const wishes = [...lastChanges].flatMap(([row, [source, change]]) =>
+    isCurrent(row) && !row.isDeleted ? toWishes(source, change, row, (column) => table.typeOf(column)) : [],
+  );
+  for (const wish of wishes) table.writing.onWritten(`${wish[0]}`, wish);
+  await addWishes(table.transaction, wishes);
 }
 
 /** Writes rows that a restore has made current again. They take their keys back. */

@@ -33,7 +33,7 @@ import {
   type StoredRow,
 } from "./stored-row.ts";
 
-/** How a site's messages and restores change its rows. `FleetTable` reads and writes the rows. */
+/** The transitions that a site's messages cause, as docs/office-database.md lists them. `apply-changes.ts` reads and writes the rows. */
 
 /** Each restore can add to a row's events, so only this many are kept. */
 const EVENTS_MAX = 16;

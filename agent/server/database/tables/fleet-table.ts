@@ -96,28 +96,14 @@ export class FleetTable extends SqlTable {
     }
   }
 
+  /** Stores or deletes the rows, and updates all that is derived from them. */
   async write(rows: readonly StoredRow[]): Promise<void> {
-    const { now, onWritten } = this.writing;
-    const replaced = rows.flatMap(({ stored }) => stored ?? []);
-    const versions = replaced.map((row) => ({ ...row, name: this.name, content: encodeVersion(row) }));
-    for (const { site, content } of versions) onWritten(site, [content]);
-    await addHistory(this.transaction, versions, now);
+    await this.#keepHistory(rows);
     await this.#keepUndone(rows);
     await keepReplacedValues(this, rows);
-    for (const row of rows) {
-      const change =
-        Number(!row.isDeleted && isDouble(row)) - Number(row.stored !== null && isDouble(row.stored));
-      if (change !== 0) this.#sourceOf(row.site).onDoubles(change, row);
-      this.#sourceOf(row.site).onWritten(row);
-    }
-    await this.transaction.queryEach(
-      (v) => `DELETE FROM ${this.sqlName} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
-      ["text", "text", "integer"],
-      rows.flatMap(({ site, key, born, isDeleted, stored }) =>
-        stored !== null && (isDeleted || stored.key !== key) ? [[site, stored.key, `${born}`]] : [],
-      ),
-    );
-    await this.put(rows.flatMap((row) => (row.isDeleted ? [] : { ...row, storedAt: now })));
+    for (const row of rows) this.#notifySource(row);
+    await this.#deleteVacated(rows);
+    await this.put(rows.flatMap((row) => (row.isDeleted ? [] : { ...row, storedAt: this.writing.now })));
     await this.index(rows);
     await followLargeValues(this, rows, (site) => this.#sourceOf(site));
   }
@@ -133,6 +119,32 @@ export class FleetTable extends SqlTable {
     const source = this.#sources.get(site);
     invariant(source !== undefined, "a site has not entered the table");
     return source;
+  }
+
+  #notifySource(row: StoredRow): void {
+    const source = this.#sourceOf(row.site);
+    const wasMarked = row.stored !== null && isDouble(row.stored);
+    const isMarked = !row.isDeleted && isDouble(row);
+    if (isMarked !== wasMarked) source.onDoubles(isMarked ? 1 : -1, row);
+    source.onWritten(row);
+  }
+
+  /** Deletes the stored versions of the rows that are deleted, or have another key now. */
+  async #deleteVacated(rows: readonly StoredRow[]): Promise<void> {
+    await this.transaction.queryEach(
+      (v) => `DELETE FROM ${this.sqlName} WHERE (site, _key, _born) IN (SELECT * FROM ${v})`,
+      ["text", "text", "integer"],
+      rows.flatMap(({ site, key, born, isDeleted, stored }) =>
+        stored !== null && (isDeleted || stored.key !== key) ? [[site, stored.key, `${born}`]] : [],
+      ),
+    );
+  }
+
+  async #keepHistory(rows: readonly StoredRow[]): Promise<void> {
+    const replaced = rows.flatMap(({ stored }) => stored ?? []);
+    const versions = replaced.map((row) => ({ ...row, name: this.name, content: encodeVersion(row) }));
+    for (const { site, content } of versions) this.writing.onWritten(site, [content]);
+    await addHistory(this.transaction, versions, this.writing.now);
   }
 
   async #keepUndone(rows: readonly StoredRow[]): Promise<void> {
