@@ -119,6 +119,14 @@ export class ShopModel {
     this.#needsSnapshot = true;
   }
 
+  /** A further step for `walk`. */
+  async dropColumn(): Promise<void> {
+    if (this.#data.vat === null) await this.#addColumn();
+    if (this.#data.vat === null) return;
+    this.#set({ vat: null });
+    await this.#world.execute("ALTER TABLE sale DROP COLUMN vat");
+  }
+
   /** Resolves with head office's bookkeeping, to explain a failure. */
   async dump(): Promise<string> {
     const own = "_key, _born, _exact, _changed, gone_at, purged_at, _events, _displaced";
@@ -137,7 +145,7 @@ export class ShopModel {
   async #compare(): Promise<void> {
     const { sales, stock, vat, vatCount } = this.#data;
     const format = ({ id, receipt, cents }: Sale): string => `${id} ${receipt} ${cents}`;
-    /** `_odd` has the site's id if the row shows a substitute. */
+    /** `_odd` has the site's id if the row shows a surrogate key. */
     const withOwnId = (row: string): string =>
       row.replace(/^-\d+ (.*) \{"id":"(\d+)"\}$/, "$2 $1").replace(/ -$/, "");
     const vatColumn = vat === null ? "NULL" : vatCount === 3 ? "vat_3" : "vat";
@@ -147,6 +155,7 @@ export class ShopModel {
       rest: (await this.#select("id, receipt, cents, _odd", "sale", `NOT (${CURRENT})`))
         .map(withOwnId)
         .sort(),
+      sum: await this.#select("coalesce(sum(cents), 0)", "sale"),
       joinedSum: await this.#select("coalesce(sum(s.cents * l.tag), 0)", JOINED),
       lines: await this.#select("s.receipt, l.tag", JOINED),
       discounts: await this.#select("s.receipt, l.tag, d.tag", discounts),
@@ -165,6 +174,7 @@ export class ShopModel {
         .filter(({ receipt }) => !sales.some((sale) => sale.receipt === receipt))
         .map(format)
         .sort(),
+      sum: [`${this.#ledger.values().reduce((sum, { cents }) => sum + cents, 0)}`],
       joinedSum: [`${lines.reduce((sum, { receipt, tag }) => sum + centsOf(receipt) * tag, 0)}`],
       lines: lines.map(({ receipt, tag }) => `${receipt} ${tag}`).sort(),
       discounts: lines

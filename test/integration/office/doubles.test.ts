@@ -1,5 +1,6 @@
 import { type Test, t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import type { Database, Transaction } from "../../../agent/server/database/database.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import type { Answer } from "../../../agent/server/database/rows/doubles.ts";
 import { series } from "../../harness/fleet/company.ts";
@@ -124,6 +125,29 @@ const RENUMBERINGS: Record<string, (tables: readonly string[], copies: string[])
   ],
   "deleted by a cascade, then copied": ([parent], copies) => [`DELETE FROM ${parent}`, ...copies],
 };
+
+/** Each statement costs PostgreSQL a round trip. */
+function countStatements(database: Database): Database & { readonly statements: number } {
+  let statements = 0;
+  const counting = (transaction: Transaction): Transaction => ({
+    ...transaction,
+    query(sql) {
+      statements += 1;
+      return transaction.query(sql);
+    },
+    queryEach(sql, types, rows) {
+      if (rows.length > 0) statements += 1;
+      return transaction.queryEach(sql, types, rows);
+    },
+  });
+  return {
+    name: database.name,
+    transaction: (act) => database.transaction((transaction) => act(counting(transaction))),
+    get statements() {
+      return statements;
+    },
+  };
+}
 
 for (const [engine, database] of Object.entries(await openDatabases(t)))
   await t.test(engine, async (t) => {
@@ -416,6 +440,18 @@ for (const [engine, database] of Object.entries(await openDatabases(t)))
       await office.requestCheck(shop.site, "sale", "drop");
       t.strictSame(await state(), ["453 925", null]);
     });
+
+    for (const [how, emptying] of Object.entries({ rebuild: [COPY, "DROP TABLE sale", SALE], refill: EMPTY }))
+      await t.test(`a ${how} that renumbers rows takes fewer statements than rows`, async (t) => {
+        const { shop, state } = await open(t);
+        await shop.execute(`${series(597)} INSERT INTO sale SELECT NULL, -i FROM n`);
+        await shop.settle();
+        const counted = countStatements(database);
+        shop.office = new OfficeStore(counted, "shop", systemClock);
+        await shop.execute(...emptying, ...refill("id + 1000, cents"));
+        t.equal((await state())[1], "head office may count 600 rows of sale twice");
+        t.ok(counted.statements < 600, `${counted.statements} statements`);
+      });
 
     await t.test("a person may keep the marked rows", async (t) => {
       const { shop, state } = await open(t);

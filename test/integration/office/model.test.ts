@@ -43,7 +43,11 @@ for (const [nth, [engine, database]] of Object.entries(await openDatabases(t)).e
       };
       const rng = seededRng(2 * seed + nth);
       const model = new ShopModel(world, rng);
-      const steps = { send: [4, () => shop.send()], scan: [2, () => shop.scan(rng.pick(CAPTURED))] } as const;
+      const steps = {
+        send: [4, () => shop.send()],
+        scan: [2, () => shop.scan(rng.pick(CAPTURED))],
+        "drop a column": [1, () => model.dropColumn()],
+      } as const;
       await t.resolves(model.walk(STEPS, steps));
       if (!t.passing()) t.comment(`${model.taken.join(", ")}\n${await model.dump()}`);
     });
