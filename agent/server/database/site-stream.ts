@@ -9,14 +9,13 @@ import {
   type SentMessage,
   type ValueRequest,
 } from "../../protocol/link/private-message.ts";
-
+import { NO_SCHEMA, type Redirects, type SiteSchema } from "./columns/site-schema.ts";
 import type { Cells, Transaction } from "./database.ts";
 import { addHistory, type OldVersion, pruneHistory, readValueAt, type SiteValue } from "./history.ts";
 import { type KeyChange, type Move, Relations } from "./keys/relations.ts";
 import type { Verified } from "./reports/views.ts";
 import type { Answer } from "./rows/doubles.ts";
 import type { Bookmark } from "./rows/job.ts";
-import { NO_SCHEMA, type Redirects, type SiteSchema } from "./rows/site-schema.ts";
 import type { Span } from "./rows/stored-row.ts";
 
 /** A site that was restored every week for twenty years stays below this. With `all`, a position is still a safe integer. */
@@ -30,13 +29,13 @@ const TABLES_MAX = 200;
 /** A receipt must fit into a packet. */
 const SCANS_MAX = 20;
 
-/** What head office knows about one table of one site. */
+/** What head office knows about one table of one site. `trivet_stream` stores these fields by name. */
 export interface TableState {
   /** The table's name at the site, in lower case. */
   readonly table: string;
   /** The timeline of the last message about the table, or null. */
   timeline: string | null;
-  /** The timeline whose history the rows reflect once the `pending` passes are done. `wasComplete` is false if a snapshot was due before it. */
+  /** The timeline whose lineage the rows reflect once the `pending` passes are done. `wasComplete` is false if a snapshot was due before it. */
   followed: {
     readonly timeline: string;
     readonly pending: ("leave" | "return")[];
@@ -44,7 +43,7 @@ export interface TableState {
   } | null;
   /** Change it with `SiteStream.setSchema`. */
   readonly schema: SiteSchema;
-  /** See `findDoubts`. */
+  /** The result of `findPossibleRenames`. */
   doubts: Redirects;
   /** See `findQuestion`. */
   question: string | null;
@@ -117,9 +116,9 @@ export function problemOf({
   values,
 }: TableState): string | null {
   const ambiguity = `joins to ${table} may be wrong, because head office cannot match some of its keys: see "Joins" in docs/head-office.md`;
-  const doubt = `head office may count ${count(doubles, "row")} of ${table} twice: see "Rows that may count twice" in docs/head-office.md`;
+  const duplicates = `head office may count ${count(doubles, "row")} of ${table} twice: see "Rows that may count twice" in docs/head-office.md`;
   const lack = `the large values of ${table} do not reach head office until the site has a newer release of Trivet`;
-  const others = [doubles > 0 && doubt, isAmbiguous && ambiguity, values === "unavailable" && lack];
+  const others = [doubles > 0 && duplicates, isAmbiguous && ambiguity, values === "unavailable" && lack];
   return problem ?? loss ?? question ?? others.find((each) => each !== false) ?? null;
 }
 
@@ -168,7 +167,8 @@ export class SiteStream {
 
   private constructor([site, batches, backlog, receivedAt, tables, columns, timelines, states, keys]: Cells) {
     this.site = `${site}`;
-    [this.batches, this.backlog] = [Number(batches), Number(backlog)];
+    this.batches = Number(batches);
+    this.backlog = Number(backlog);
     this.receivedAt = receivedAt ? `${receivedAt}` : null;
     this.created = { tables: Number(tables), columns: Number(columns) };
     this.#timelines = JSON.parse(`${timelines}`);
@@ -307,7 +307,7 @@ export class SiteStream {
   }
 
   /** Returns the positions of the messages whose changes are in the site's data, on the timeline of this batch. */
-  historyOf({ timeline, ancestors }: Batch): readonly Span[] {
+  lineageOf({ timeline, ancestors }: Batch): readonly Span[] {
     return [...(ancestors ?? []), { timeline, id: ID_LIMIT }].map((end) => [
       this.positionOf({ ...end, id: 0 }),
       this.positionOf(end),

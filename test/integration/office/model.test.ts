@@ -3,9 +3,9 @@ import { t } from "tap";
 import { systemClock } from "../../../agent/platform/clock.ts";
 import { OfficeStore } from "../../../agent/server/database/office-store.ts";
 import { CAPTURED, COLUMNS, KEPT, ShopModel, type World } from "../../harness/fleet/shop-model.ts";
-import { openDatabases, WiredSite } from "../../harness/fleet/wired-site.ts";
 import { parameter, SEED } from "../../harness/parameter.ts";
 import { seededRng } from "../../harness/rng.ts";
+import { openDatabases, WiredSite } from "./wired-site.ts";
 
 /** The walk of `ShopModel` in one process. A seed also decides where batches end, when snapshots run, and whether work is interrupted. */
 const STEPS = parameter("STEPS", 100);
@@ -43,7 +43,11 @@ for (const [nth, [engine, database]] of Object.entries(await openDatabases(t)).e
       };
       const rng = seededRng(2 * seed + nth);
       const model = new ShopModel(world, rng);
-      const steps = { send: [4, () => shop.send()], scan: [2, () => shop.scan(rng.pick(CAPTURED))] } as const;
+      const steps = {
+        send: [4, () => shop.send()],
+        scan: [2, () => shop.scan(rng.pick(CAPTURED))],
+        "drop a column": [1, () => model.dropColumn()],
+      } as const;
       await t.resolves(model.walk(STEPS, steps));
       if (!t.passing()) t.comment(`${model.taken.join(", ")}\n${await model.dump()}`);
     });

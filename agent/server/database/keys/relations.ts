@@ -1,7 +1,7 @@
 import { hash } from "node:crypto";
 import type { PlainValue, Reference } from "../../../core/store/data/row-change.ts";
-import { tableNameOf } from "../rows/columns.ts";
-import { Layout, type SiteSchema } from "../rows/site-schema.ts";
+import { tableNameOf } from "../columns/columns.ts";
+import { Layout, type SiteSchema } from "../columns/site-schema.ts";
 
 /** A foreign key between two tables that a site sends. The tables are named as in `TableState`, and the columns as at head office. */
 export interface Link {
@@ -15,11 +15,11 @@ export interface Link {
   readonly collations?: readonly string[];
 }
 
-/** Tells the former rows that refer to `target` to show another key. */
+/** Tells the tombstones that refer to `target` to show another key. */
 export interface Move {
   /** See `targetOf`. */
   readonly target: string;
-  /** The new key. If it is null, there is no substitute, and any such row makes the site's joins ambiguous. */
+  /** The new key. If it is null, there is no surrogate key, and any such row makes the site's joins ambiguous. */
   readonly to: readonly PlainValue[] | null;
   /** A row that has changed since this position already means the key's next row. */
   readonly before: number;

@@ -2,22 +2,8 @@ import type { Column, RowChange, TableChange } from "../../../core/store/data/ro
 import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import { count } from "../../../platform/text/count.ts";
 import type { Batch, SentMessage } from "../../../protocol/link/private-message.ts";
-import { storable } from "../database.ts";
-import { PAGE_ROWS } from "../history.ts";
-import { cascade } from "../keys/cascade.ts";
-import { Spellings } from "../keys/spellings.ts";
-import type { SiteEvent } from "../schema.ts";
-import type { SiteStream, TableState } from "../site-stream.ts";
-import { markArrivals } from "./arrivals.ts";
-import { tableNameOf } from "./columns.ts";
-import { FleetTable } from "./fleet-table.ts";
-import { inheritMarks } from "./inherit-marks.ts";
-import { Job } from "./job.ts";
-import { exchangeValues } from "./large-values.ts";
-import { giveUp, HELP, type OpenTables } from "./open-tables.ts";
-import { parseChange } from "./parse-change.ts";
-import { computeChecksums, fill, refit, removeRekeyed, sweep } from "./passes.ts";
-import { declaredFor, findQuestion } from "./questions.ts";
+import { tableNameOf } from "../columns/columns.ts";
+import { declaredFor, findQuestion } from "../columns/questions.ts";
 import {
   Layout,
   toSiteColumn,
@@ -26,7 +12,22 @@ import {
   withColumn,
   withFormerReferences,
   withRedirects,
-} from "./site-schema.ts";
+} from "../columns/site-schema.ts";
+import { storable } from "../database.ts";
+import { markArrivals } from "../duplicates/arrivals.ts";
+import { inheritMarks } from "../duplicates/inherit-marks.ts";
+import { PAGE_ROWS } from "../history.ts";
+import { cascade } from "../keys/cascade.ts";
+import { Spellings } from "../keys/spellings.ts";
+import { exchangeValues } from "../large-values/large-values.ts";
+import type { SiteEvent } from "../schema.ts";
+import type { SiteStream, TableState } from "../site-stream.ts";
+import { FleetTable } from "../tables/fleet-table.ts";
+import { giveUp, HELP, type OpenTables } from "../tables/open-tables.ts";
+import { createTable } from "../tables/sql-table.ts";
+import { Job } from "./job.ts";
+import { parseChange } from "./parse-change.ts";
+import { computeChecksums, fill, refit, removeRekeyed, renewDigests, sweep } from "./passes.ts";
 import { CREATED_MAX, SiteWork } from "./site-work.ts";
 import type { Source } from "./source.ts";
 import { countUndone } from "./undone.ts";
@@ -154,7 +155,7 @@ export class TableWriter {
       created.tables < CREATED_MAX.tables && created.columns + columns.length <= CREATED_MAX.columns;
     if (columns.length === 0 || !mayCreate) return "missing";
     const name = tableNameOf(state.table);
-    await FleetTable.create(this.#tables.transaction, name, columns);
+    await createTable(this.#tables.transaction, name, columns);
     created.tables += 1;
     created.columns += columns.length;
     return this.#tables.reopen(name);
@@ -210,7 +211,7 @@ export class TableWriter {
         source.site,
         `The site has dropped ${dropped.join(", ")} from ${state.table}. Its rows keep their values at head office.`,
       ]);
-    await table.renewDigests({ ...source, layout: after }, job);
+    await renewDigests(table, { ...source, layout: after }, job);
   }
 
   async #endSnapshot(
@@ -230,7 +231,7 @@ export class TableWriter {
     // The site has lost these rows with the reset, and their children too.
     const atReset = { ...source, keepsPurged, transaction: snapshot.transaction ?? source.transaction };
     const removed = await sweep(table, atReset, work.positionOf(since), job);
-    // These rows have passed for current until now, so they have not followed a parent that was displaced meanwhile.
+    // These rows have passed for current until now, so they have not followed a parent that has lost its key meanwhile.
     state.isAmbiguous ||= keepsPurged && removed > 0 && state.sinceReset === "keys reused";
     // The missed row may be one of the tombstones under another key, and may have been inserted again since.
     if (state.hasMissedPurge && (removed > 0 || restoredAt !== null)) source.onLost();
@@ -239,7 +240,7 @@ export class TableWriter {
     // If some rows have come and others have left without a message, they may be the same rows under other keys.
     const { addedSince } = state;
     if (addedSince !== undefined && (keepsPurged || hasUndoneKey))
-      await markArrivals(this.#tables.transaction, table, atReset, { addedSince, restoredAt }, job);
+      await markArrivals(table, atReset, { addedSince, restoredAt }, job);
     await refit(table, source, job);
     if (job.isInterrupted) return;
     Object.assign(state, {

@@ -2,8 +2,8 @@ import { asciiLowerCase } from "../../../core/store/sql/sql-tokens.ts";
 import { COLUMNS_MAX } from "../../../core/store/stream/capture-sql.ts";
 import type { Batch } from "../../../protocol/link/private-message.ts";
 import type { TableState } from "../site-stream.ts";
+import type { FleetTable } from "../tables/fleet-table.ts";
 import { columnNameOf, tableNameOf } from "./columns.ts";
-import type { FleetTable } from "./fleet-table.ts";
 import { Layout, type Redirects, type SiteColumn, type SiteSchema } from "./site-schema.ts";
 
 /** What head office cannot decide about a migration. A question is a problem of the site until a person has answered it. */
@@ -24,7 +24,7 @@ export function declaredFor({ columns }: Batch, table: string): Redirects {
  * begins with a newer schema knows of no rename. It then lacks or drops one of head office's columns, and has a newer one.
  * What other sites say about their renames is no answer, because one site must not decide where another's values go.
  */
-export function findDoubts(
+export function findPossibleRenames(
   { schema, doubts }: TableState,
   next: SiteSchema,
   { columnNames: existing, addedNames }: Pick<FleetTable, "columnNames" | "addedNames">,
