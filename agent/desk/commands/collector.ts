@@ -17,7 +17,7 @@ import {
   SERVICE_NAME,
 } from "../../server/collector/service.ts";
 import { DEFAULT_ADDRESS, readToken } from "../../server/collector/web-server.ts";
-import { MESSAGE_DAYS } from "../../server/database/office-store.ts";
+import { MESSAGE_DAYS } from "../../server/database/history.ts";
 import { ANSWERS } from "../../server/database/rows/doubles.ts";
 import { DEFAULT_FILE } from "../../server/database/sqlite-file.ts";
 import { COLLECTOR_KEY } from "../../server/fleet/secret-files.ts";

@@ -8,6 +8,8 @@ import type { Cell, Transaction } from "./database.ts";
 
 /** How long the history is kept, and so how late a theft may be noticed. */
 export const HISTORY_DAYS = 30;
+/** How many days the messages are kept. After a theft, those of the whole history must still be there to be set aside. */
+export const MESSAGE_DAYS = { usual: 90, min: HISTORY_DAYS + 1 };
 export const DAY_MS = 86_400_000;
 const EPOCH = new Date(0).toISOString();
 /** How many rows are in memory at a time. */

@@ -4,7 +4,7 @@ import { invariant } from "../../platform/invariant.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Batch, Receipt } from "../../protocol/link/private-message.ts";
 import type { Database, Transaction } from "./database.ts";
-import { DAY_MS, HISTORY_DAYS } from "./history.ts";
+import { DAY_MS, MESSAGE_DAYS } from "./history.ts";
 import { Intake } from "./intake.ts";
 import { replaceKey, type SiteKeys } from "./replace-key.ts";
 import type { Answer } from "./rows/doubles.ts";
@@ -14,8 +14,6 @@ import type { Refusals } from "./tables/open-tables.ts";
 
 /** How long one call of `store` may keep other sites waiting. See `Job`. */
 const SLICE_MS = 3_000;
-/** How many days the messages are kept. After a theft, those of the whole history must still be there to be set aside. */
-export const MESSAGE_DAYS = { usual: 90, min: HISTORY_DAYS + 1 };
 const PRUNING_INTERVAL_MS = 3_600_000;
 
 export interface SiteBatch {
