@@ -3,6 +3,7 @@ import { randomBytes } from "node:crypto";
 import { chmodSync, cpSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
+import { pathToFileURL } from "node:url";
 import { projectPath } from "./project.ts";
 
 const directory = mkdtempSync(join(tmpdir(), "trivet-bundle-"));
@@ -15,6 +16,9 @@ chmodSync(directory, 0o755);
  * run share the runner's copy. `npm run fixture` names the `dist/` of another commit in `TEST_DIST`.
  */
 export const BUNDLE = process.env["TEST_BUNDLE"] ?? copyBundle();
+
+/** The store's thread as it ships. It starts in half the time that its sources need. */
+export const STORE_WORKER = new URL("store-worker.mjs", pathToFileURL(BUNDLE));
 
 function copyBundle(): string {
   cpSync(process.env["TEST_DIST"] ?? projectPath("dist"), join(directory, "dist"), { recursive: true });

@@ -14,8 +14,10 @@ export const loadEntry =
       ...(adds && { adds }),
     });
 
+type Applier = Pick<StoreNode, "applyNext"> & { readonly store: Pick<StoreNode["store"], "applied"> };
+
 /** Sends the file through the log of `node`, and resolves with the result of the last entry. */
-export async function load(node: StoreNode, path: string, adds = false): Promise<CommandResult> {
+export async function load(node: Applier, path: string, adds = false): Promise<CommandResult> {
   const id = node.store.applied.index + 1;
   await node.applyNext(sessionEntry);
   let sequence = 0;

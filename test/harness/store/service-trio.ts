@@ -15,6 +15,7 @@ import type { Scope } from "../../../agent/platform/async/scope.ts";
 import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import { STORE_WORKER } from "../bundle.ts";
 import { MemoryDirectory } from "../memory-directory.ts";
 import { testScope } from "../test-scope.ts";
 import { MemoryNetwork } from "./memory-network.ts";
@@ -64,8 +65,8 @@ export class ServiceTrio {
         if (faultyWorker !== undefined && isStoreEnded(error)) trio.#leave(nth);
         else t.fail("no node fails", { error });
       };
-      const worker = faultyWorker === undefined ? {} : { workerUrl: faultyWorker };
-      const store = await openSqliteStore({ directory, logger, clock, onFailed, ...worker });
+      const workerUrl = faultyWorker ?? STORE_WORKER;
+      const store = await openSqliteStore({ directory, logger, clock, onFailed, workerUrl });
       const { log, recovered } = await DurableLog.open({ directory: new MemoryDirectory(), logger });
       const nodeId = NODES[nth] ?? "";
       const transport = trio.#transportOf(nodeId);

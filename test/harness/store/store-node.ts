@@ -21,6 +21,7 @@ import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../../a
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
+import { STORE_WORKER } from "../bundle.ts";
 import { DEADLINE_MS } from "../until.ts";
 import { runQuery } from "./query.ts";
 import "./keep-sqlite.ts";
@@ -237,11 +238,11 @@ export class StoreNode {
 
 function openStore(
   directory: string,
-  workerUrl: URL | undefined,
+  workerUrl: URL = STORE_WORKER,
   logger: Logger = silent,
   clock: Clock = systemClock,
 ): Promise<Store> {
-  return openSqliteStore({ directory, logger, clock, ...(workerUrl && { workerUrl }) });
+  return openSqliteStore({ directory, logger, clock, workerUrl });
 }
 
 function only(results: CommandResult): StatementResult {

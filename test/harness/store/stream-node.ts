@@ -34,7 +34,7 @@ export async function capturing(
 }
 
 /** Takes the steps of a table's scan until it has ended. Resolves with their number. */
-export async function scan(node: StoreNode, table: string): Promise<number> {
+export async function scan(node: Pick<StoreNode, "applyNext">, table: string): Promise<number> {
   for (let steps = 1; ; steps++) {
     const [result] = await node.applyNext(streamEntry({ kind: "scan", table }));
     if (result?.kind !== "rows" || result.values[0]?.[0] === null) return steps;
@@ -42,7 +42,10 @@ export async function scan(node: StoreNode, table: string): Promise<number> {
 }
 
 /** Returns the stored messages after the id `after`. */
-export async function messagesOf({ store }: StoreNode, after = 0): Promise<readonly Message[]> {
+export async function messagesOf(
+  { store }: { readonly store: Pick<StoreNode["store"], "readState"> },
+  after = 0,
+): Promise<readonly Message[]> {
   const limits = { limit: Number.POSITIVE_INFINITY, bytesMax: Number.POSITIVE_INFINITY };
   const request = { kind: "history", space: "stream", range: ALL_KEYS, revision: after + 1, limits } as const;
   const { changes } = await store.readState(request, { timeoutMs: DEADLINE_MS });

@@ -20,6 +20,7 @@ import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.t
 import { systemClock as clock } from "../../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../../agent/platform/random.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import { STORE_WORKER } from "../../harness/bundle.ts";
 import { MemoryDirectory } from "../../harness/memory-directory.ts";
 import { MemoryNetwork } from "../../harness/store/memory-network.ts";
 import { runQuery } from "../../harness/store/query.ts";
@@ -81,7 +82,10 @@ export class MemberSet {
     await mkdir(directory, { recursive: true });
     const disk = this.#logs.get(letter) ?? new MemoryDirectory();
     this.#logs.set(letter, disk);
-    const store = this.#slowed(letter, await openSqliteStore({ directory, logger, clock }));
+    const store = this.#slowed(
+      letter,
+      await openSqliteStore({ directory, logger, clock, workerUrl: STORE_WORKER }),
+    );
     const { log, recovered: found } = await DurableLog.open({ directory: disk, logger });
     const memberId = MemberSet.memberId(letter);
     const transport = this.network.transportOf(nodeIdOf(memberId));
