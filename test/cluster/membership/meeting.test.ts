@@ -67,6 +67,8 @@ t.test("if both have data, they do not merge, and both report it", async (t) => 
   for (const agent of [first, before]) t.match(await agent.execute(["CREATE TABLE t (x)"]), { status: 200 });
   const ids = [await clusterOf(first), await clusterOf(before)];
   const second = await meet();
+  // A node that has just restarted sees the other cluster before it serves its own.
+  await second.untilStatus("it leads again", ({ raft }) => raft.role === "leader");
   await Promise.all(
     [first, second].map((agent) =>
       agent.untilStatus("it reports the other cluster", ({ problems }) =>
