@@ -230,8 +230,13 @@ export class AgentProcess {
   }
 
   /** Sends no token unless `headers` contains one. */
-  async post(path: string, body: string, headers: Record<string, string> = {}): Promise<Answer> {
-    const request = { method: "POST", body, headers, deadlineMs: REQUEST_MS } as const;
+  async post(
+    path: string,
+    body: string,
+    headers: Record<string, string> = {},
+    deadlineMs = REQUEST_MS,
+  ): Promise<Answer> {
+    const request = { method: "POST", body, headers, deadlineMs } as const;
     const answer = await this.#place.request(`${this.url}${path}`, request);
     return { status: answer.status, ...(JSON.parse(answer.body) as object) };
   }

@@ -1,6 +1,7 @@
 // biome-ignore-all lint/suspicious/noTemplateCurlyInString: these are the placeholders of manifests.
 import { type Test, t } from "tap";
 import { AccessTokens } from "../../../agent/core/security/access-tokens.ts";
+import type { Scope } from "../../../agent/platform/async/scope.ts";
 import type { CatalogEntry } from "../../../agent/protocol/apps/catalog.ts";
 import type { Manifest } from "../../../agent/protocol/apps/manifest.ts";
 import type { Release } from "../../../agent/protocol/apps/release.ts";
@@ -19,6 +20,7 @@ import { SkippingClock, startKubernetes } from "./nodeless.ts";
 const { client, plane, server } = await startKubernetes(t);
 plane.startClient("kube-controller-manager", server, "--leader-elect=false");
 const { objects } = (await ServiceTrio.start(t)).get(0);
+const access = new AccessTokens({ ...testContext(scopeFor(t)), objects, clusterId: () => "one" });
 await client.create({ apiVersion: "v1", kind: "Namespace", metadata: { name: "trivet" } });
 
 const TIMEOUT_S = 3_600;
@@ -43,7 +45,7 @@ const config = (name: string, text = "", metadata = {}): Manifest => ({
   data: { text },
 });
 
-const web = (image: string): Manifest => ({
+const web = (image: string, source: object = { configMapRef: { name: "prices" } }): Manifest => ({
   apiVersion: "apps/v1",
   kind: "Deployment",
   metadata: { name: "web" },
@@ -51,15 +53,15 @@ const web = (image: string): Manifest => ({
     selector: { matchLabels: { app: "web" } },
     template: {
       metadata: { labels: { app: "web" } },
-      spec: { containers: [{ name: "main", image, envFrom: [{ configMapRef: { name: "prices" } }] }] },
+      spec: { containers: [{ name: "main", image, envFrom: [source] }] },
     },
   },
 });
 
-const hook = (image: string): Manifest => ({
+const hook = (image: string, event = "pre-upgrade"): Manifest => ({
   apiVersion: "batch/v1",
   kind: "Job",
-  metadata: { name: "migrate", annotations: { "helm.sh/hook": "pre-upgrade" } },
+  metadata: { name: event, annotations: { "helm.sh/hook": event } },
   spec: {
     backoffLimit: 0,
     template: { spec: { restartPolicy: "Never", containers: [{ name: "main", image }] } },
@@ -110,22 +112,35 @@ class App {
   readonly #name: string;
   readonly #entry: CatalogEntry;
   readonly #releases: Release[] = [];
-  readonly #controller: AppController;
+  readonly #test: Test;
+  #box: { readonly scope: Scope; readonly controller: AppController };
 
   constructor(t: Test, name: string, entry: Partial<CatalogEntry> = {}) {
-    const context = testContext(scopeFor(t, this.clock));
+    this.#test = t;
     this.#name = name;
     this.#entry = { namespace: name, sinceS: 0, ...entry };
-    this.#controller = new AppController({
-      ...context,
+    this.#box = this.#startBox();
+  }
+
+  /** The box that runs the controllers dies, and another one takes over. */
+  async failOver(): Promise<void> {
+    await this.#box.scope.close();
+    this.#box = this.#startBox();
+  }
+
+  #startBox() {
+    const scope = scopeFor(this.#test, this.clock);
+    const controller = new AppController({
+      ...testContext(scope),
       objects,
-      access: new AccessTokens({ ...testContext(scopeFor(t)), objects, clusterId: () => "one" }),
+      access,
       client: () => client,
       releaseOf: ({ number }) => this.#releases[number - 1],
       isImported: () => this.hasImages,
       boxesDown: () => [],
       renderOptions: () => ({ fleet: "shop", site: "0421", unseal: () => null }),
     });
+    return { scope, controller };
   }
 
   /** Makes these objects the next release. `origin` is the number of the first release that had them. */
@@ -168,7 +183,7 @@ class App {
       last = JSON.stringify(summary);
       // The controller looks at an installed app every few seconds.
       if (summary.state !== "installing") this.clock.skip(5_000);
-      this.#controller.reconcile([app]);
+      this.#box.controller.reconcile([app]);
       await this.#startPods();
       return (await isDone(summary)) ? summary : null;
     }).catch((error: Error) => Promise.reject(new Error(`${error.message}: ${last}`)));
@@ -217,9 +232,12 @@ t.test("an app is installed, upgraded and removed, and only its own objects are 
   app.ship([web("serves"), config("prices", "new")]);
   await app.untilState("ready");
   t.equal(app.started.length, 2, "a changed value restarts it");
+  app.ship([web("serves"), { ...config("prices", "new"), binaryData: { logo: "AA==" } }]);
+  await app.untilState("ready");
+  t.equal(app.started.length, 3, "also a binary one");
   app.change({ restart: 1 });
   await app.untilState("ready");
-  t.equal(app.started.length, 3, "and so does `app restart`");
+  t.equal(app.started.length, 4, "and so does `app restart`");
 
   app.wanted = null;
   t.match(await app.untilState("absent"), { running: null });
@@ -259,7 +277,7 @@ t.test("a hook runs before an upgrade, stops it by failing, and does not run for
   await app.untilState("ready");
 
   app.ship([web("serves-2"), config("prices", "2"), hook("fails")]);
-  t.has(await app.untilState("failed"), { reason: "Job migrate has failed (exit code 3)", running: 1 });
+  t.has(await app.untilState("failed"), { reason: "Job pre-upgrade has failed (exit code 3)", running: 1 });
   t.strictSame(await app.configs(), { prices: "" });
   app.change({ attempt: 1 });
   await app.until("the retry has failed", ({ state }) => state === "failed");
@@ -269,6 +287,36 @@ t.test("a hook runs before an upgrade, stops it by failing, and does not run for
   app.ship(first, 1);
   t.has(await app.untilState("ready"), { running: 4 });
   t.strictSame(app.started, ["serves-1", "fails", "fails", "completes-3", "serves-3", "serves-1"]);
+});
+
+t.test("a box that takes over an upgrade runs the hooks that are left, and no others", async (t) => {
+  const app = new App(t, "resumed");
+  app.ship([web("serves"), config("prices")]);
+  await app.untilState("ready");
+  app.ship([web("hangs"), config("prices"), hook("completes-pre"), hook("completes-post", "post-upgrade")]);
+  await app.until("the new pod has started", () => app.started.includes("hangs"));
+
+  await app.failOver();
+  for (const pod of await app.list("pods"))
+    if (pod.spec.containers[0].image === "hangs") await app.setStatus(pod, "serves");
+  await app.untilState("ready");
+  t.strictSame(app.started, ["serves", "completes-pre", "hangs", "completes-post"]);
+});
+
+t.test("an app whose token is revoked gets a new one, and its pods restart", async (t) => {
+  const app = new App(t, "token");
+  app.ship([web("serves", { secretRef: { name: "trivet-access-reader" } }), config("menu")]);
+  await app.untilState("ready");
+  const readToken = async () =>
+    (await client.get<Found>("/api/v1/namespaces/token/secrets/trivet-access-reader"))?.data?.["token"];
+  const first = await readToken();
+  // After a repair, the site knows the Secret as intact.
+  await client.delete(`${app.pathOf("configmaps")}/menu`);
+  await app.until("a repair", async () => "menu" in (await app.configs()));
+
+  await access.revoke("app.token.reader");
+  await app.until("another pod has started", () => app.started.length === 2);
+  t.not(await readToken(), first);
 });
 
 t.test("an installed app is repaired, and is unhealthy while its pods are not ready", async (t) => {

@@ -21,6 +21,7 @@ import {
 } from "../../../agent/services/kubernetes/node/volumes/local-path.ts";
 import { isSwitching } from "../../../agent/services/kubernetes/node/volumes/replacement.ts";
 import { Replacements } from "../../../agent/services/kubernetes/node/volumes/replacements.ts";
+import { runReplacement } from "../../../agent/services/kubernetes/node/volumes/run-replacement.ts";
 import { startTrivet } from "../../harness/run-trivet.ts";
 import { ServiceTrio } from "../../harness/store/service-trio.ts";
 import { scopeFor, testContext } from "../../harness/test-scope.ts";
@@ -218,4 +219,27 @@ t.test("a replacement that is cancelled in the middle of its switch keeps the ol
   const kept = await untilInUse();
   t.equal(kept.copy, old.copy);
   t.equal(await readFile(pathOf(kept, "sales"), "utf8"), "second");
+});
+
+t.test("a run whose replacement has been dropped deletes only the copy that it has made", async (t) => {
+  const { name, claim, copy: from } = await untilInUse();
+  const before = await readdir(VOLUMES_DIRECTORY);
+  const run = {
+    ...loopOf("own"),
+    client,
+    objects,
+    takeovers,
+    roster: EMPTY_ROSTER,
+    store: null,
+    signal: client.signal,
+  };
+  for (const [to, source] of [
+    [`${name}-00000000`, { kind: "empty" }],
+    [first.copy, { kind: "copy", nodeId: "own", copy: first.copy }],
+  ] as const) {
+    const items = [{ claim, from, to, source }];
+    await runReplacement({ name, cause: "request", items, nodeId: "own", obstacle: null }, run);
+    t.strictSame(await readdir(VOLUMES_DIRECTORY), before, source.kind);
+  }
+  t.equal((await untilInUse()).copy, from);
 });

@@ -77,9 +77,9 @@ await t.test("savepoints work as in SQLite, whatever their names", async (t) => 
 await t.test("400 transactions that begin at once all succeed", async (t) => {
   await ask("CREATE TABLE counter (n); INSERT INTO counter VALUES (0)");
   const requests = [{ type: "sequence", sql: "BEGIN; UPDATE counter SET n = n + 1; COMMIT" }];
-  const answers = await Promise.all(
-    Array.from({ length: 400 }, () => first.post("/v2/pipeline", JSON.stringify({ requests }))),
-  );
+  // The last one waits for all the others.
+  const send = () => first.post("/v2/pipeline", JSON.stringify({ requests }), {}, DEADLINE_MS);
+  const answers = await Promise.all(Array.from({ length: 400 }, send));
   const failures = answers.filter(
     (answer) => answer.status !== 200 || /"error"/.test(JSON.stringify(answer)),
   );
