@@ -214,7 +214,7 @@ function findStrangers(
   const mayBeRemoved = members.some(({ nodeId }) => keyMismatches.includes(nodeId));
   const isStranded = members.length > 1 && health.failuresTolerated < 0 && !mayBeRemoved;
   const remedy = members.length === 1 ? HOW_TO_JOIN : isStranded ? HOW_TO_MOVE : undefined;
-  const problems = [...peers.values()]
+  const problems: Problem[] = [...peers.values()]
     .filter((peer) => isOfAnotherCluster(peer, clusterId))
     .map(peerName)
     .map((name) =>

@@ -1,5 +1,5 @@
 import type { Measures } from "../placement/measure/measures.ts";
-import { createProblem, type Problem } from "./problems.ts";
+import { createProblem, type NodeProblem } from "./problems.ts";
 
 const LIFE_LEFT_PERCENT_MIN = 20;
 
@@ -7,8 +7,8 @@ const LIFE_LEFT_PERCENT_MIN = 20;
 export function findDiskFaults(
   subject: string,
   { fileSystem, lifeLeftPercent }: Pick<Measures, "fileSystem" | "lifeLeftPercent">,
-): readonly Problem[] {
-  const problems: Problem[] = [];
+): readonly NodeProblem[] {
+  const problems: NodeProblem[] = [];
   const add = (text: string, remedy?: string) =>
     problems.push(createProblem("a-disk-is-failing", subject, text, remedy));
   if (fileSystem === "read-only" || fileSystem === "failing")

@@ -230,6 +230,7 @@ export const PROBLEM_KINDS = {
   },
   "replaced-data-is-not-saved": {
     severity: "warning",
+    summary: "keeps data that a restore has replaced, which is not saved yet",
     remedy: "Unless the restore is still running, run `trivet backup create --replaced FILE`.",
     deskRemedy:
       "Unless the restore is still running, run `trivet --site SITE backup create --replaced FILE`.",
@@ -473,5 +474,9 @@ export const PROBLEM_KINDS = {
 } as const satisfies Record<string, ProblemKind>;
 
 export type ProblemId = keyof typeof PROBLEM_KINDS;
+/** The kinds that have a `summary`. */
+export type SummarizedId = {
+  [Id in ProblemId]: (typeof PROBLEM_KINDS)[Id] extends { readonly summary: string } ? Id : never;
+}[ProblemId];
 
 export const PROBLEM_IDS = Object.keys(PROBLEM_KINDS) as readonly ProblemId[];

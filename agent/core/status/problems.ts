@@ -5,6 +5,7 @@ import {
   type ProblemKind,
   SEVERITIES,
   type Severity,
+  type SummarizedId,
 } from "./problem-kinds.ts";
 
 /**
@@ -12,8 +13,8 @@ import {
  * and head office only display that list, and never judge a site by other fields or by the wording of a text.
  */
 
-export interface Problem {
-  readonly id: ProblemId;
+export interface Problem<Id extends ProblemId = ProblemId> {
+  readonly id: Id;
   readonly severity: Severity;
   /** What has the problem: a box's name, or a part of the site such as `cluster`, `kubernetes` or `software/till`. */
   readonly subject: string;
@@ -25,6 +26,9 @@ export interface Problem {
   readonly digest?: string | undefined;
 }
 
+/** A problem that only one node can see. The others learn just its id, and show the `summary` of its kind. */
+export type NodeProblem = Problem<SummarizedId>;
+
 const UNKNOWN = "a-site-has-an-unknown-problem";
 
 export function kindOf(id: ProblemId): ProblemKind {
@@ -32,12 +36,12 @@ export function kindOf(id: ProblemId): ProblemKind {
 }
 
 /** Pass a `remedy` if you know a more precise one than the kind's. It is for someone at the box. */
-export function createProblem(
-  id: ProblemId,
+export function createProblem<Id extends ProblemId>(
+  id: Id,
   subject: string,
   text: string,
   remedy = kindOf(id).remedy,
-): Problem {
+): Problem<Id> {
   return { id, severity: kindOf(id).severity, subject, text, remedy: withApp(remedy, subject) };
 }
 

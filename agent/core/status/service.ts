@@ -1,7 +1,7 @@
 import type { MetricsText } from "../../platform/text/metrics-text.ts";
 import type { Role } from "../security/access-tokens.ts";
 import type { AgentStatus } from "./agent-status.ts";
-import type { Problem } from "./problems.ts";
+import type { NodeProblem, Problem } from "./problems.ts";
 
 /**
  * An optional part of the agent, such as fleet, failover or Kubernetes, which the core knows only through this interface. A service
@@ -16,8 +16,8 @@ export interface Service {
   status?(): object | null;
   /** Adds the service's metrics to `/metrics`. */
   metrics?(text: MetricsText): void;
-  /** The problems that only this node can see. `node` is its name. The others learn their ids, so their kinds need a `summary`. */
-  nodeProblems?(node: string): readonly Problem[];
+  /** The problems that only this node can see. `node` is its name. */
+  nodeProblems?(node: string): readonly NodeProblem[];
   /** The service's problems anywhere in the site. Head office gets a report whenever a text changes, so avoid figures that keep changing. */
   problems?(): readonly Problem[];
   /** Receives this node's full status within a second of a change in the cluster, and otherwise every 5 seconds. */

@@ -2,7 +2,7 @@ import { readdir, readFile, rename, rm, stat, writeFile } from "node:fs/promises
 import { join } from "node:path";
 import type { Settings } from "../../core/config/settings.ts";
 import type { DatabaseService } from "../../core/datastore/sql-service.ts";
-import { createProblem, type Problem } from "../../core/status/problems.ts";
+import { createProblem, type NodeProblem } from "../../core/status/problems.ts";
 import type { Service } from "../../core/status/service.ts";
 import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
@@ -116,7 +116,7 @@ export class DirectoryBackups implements Service {
     return { newestMs: this.#hasData ? this.#newestMs : null, failures: this.#failures, fault };
   }
 
-  nodeProblems(node: string): readonly Problem[] {
+  nodeProblems(node: string): readonly NodeProblem[] {
     const { fault } = this.report;
     return fault === null ? [] : [createProblem("a-backup-fails", node, `Cannot write a backup: ${fault}`)];
   }

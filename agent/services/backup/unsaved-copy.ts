@@ -1,6 +1,6 @@
 import { readdir } from "node:fs/promises";
 import { join } from "node:path";
-import { createProblem, type Problem } from "../../core/status/problems.ts";
+import { createProblem, type NodeProblem } from "../../core/status/problems.ts";
 import type { Service } from "../../core/status/service.ts";
 import { REPLACED } from "../../core/store/data/replaced.ts";
 import type { Scope } from "../../platform/async/scope.ts";
@@ -22,7 +22,7 @@ export class UnsavedCopy implements Service {
     scope.every(POLL_MS, () => this.#look(), "now");
   }
 
-  nodeProblems(node: string): readonly Problem[] {
+  nodeProblems(node: string): readonly NodeProblem[] {
     const text = "The data that a restore has replaced is only on the boxes.";
     return this.#isLeft ? [createProblem("replaced-data-is-not-saved", node, text)] : [];
   }

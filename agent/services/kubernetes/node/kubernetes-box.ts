@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import type { Socket } from "node:net";
 import { connect } from "node:tls";
-import type { Problem } from "../../../core/status/problems.ts";
+import type { NodeProblem, Problem } from "../../../core/status/problems.ts";
 import type { Service, ServiceRoute } from "../../../core/status/service.ts";
 import type { Scope } from "../../../platform/async/scope.ts";
 import type { MetricsText } from "../../../platform/text/metrics-text.ts";
@@ -81,7 +81,7 @@ export class KubernetesBox implements Service {
     ];
   }
 
-  nodeProblems(node: string): readonly Problem[] {
+  nodeProblems(node: string): readonly NodeProblem[] {
     return this.#loop.metrics.findProblems(node);
   }
 

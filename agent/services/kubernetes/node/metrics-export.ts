@@ -5,7 +5,7 @@ import { unescape as decode } from "node:querystring";
 import { text } from "node:stream/consumers";
 import type { Settings } from "../../../core/config/settings.ts";
 import { isSameSecret, parseAuthorization } from "../../../core/security/access-tokens.ts";
-import { createProblem, type Problem } from "../../../core/status/problems.ts";
+import { createProblem, type NodeProblem } from "../../../core/status/problems.ts";
 import { responseTo } from "../../../platform/async/http-response.ts";
 import { deriveMetricsLogin } from "../../../protocol/kubernetes/authority.ts";
 import { PORTS } from "../box-layout.ts";
@@ -82,7 +82,7 @@ export class MetricsExport {
     return target;
   }
 
-  findProblems(node: string): readonly Problem[] {
+  findProblems(node: string): readonly NodeProblem[] {
     const { sentMs = Infinity, refusal } = this.#progress ?? {};
     const silence = refusal ? `the receiver responds with HTTP ${refusal}` : "the receiver is unreachable";
     const isSilent = this.#options.clock.nowMs() > sentMs + SILENCE_MS;
