@@ -12,7 +12,7 @@ export async function newKeyFile(directory: string): Promise<string> {
   return path;
 }
 
-/** Runs `trivet` on the agent's machine, as a user who can read its data. Resolves with the output. */
+/** Runs a command that takes `--data`, as a user who can read the agent's data. Resolves with the output. */
 export async function operate(agent: AgentProcess, ...args: readonly string[]): Promise<string> {
   const answer = await runTrivet([...args, ...agent.adminFlags]);
   if (answer.code !== 0) throw new Error(`trivet ${args.join(" ")}: ${answer.stderr}`);

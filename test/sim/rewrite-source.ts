@@ -16,7 +16,8 @@ export function rewriteSource(text: string, edits: readonly Edit[]): string {
   });
 }
 
-function plant(text: string, { file, find, replace }: Edit): string {
+/** Throws unless the edit finds its place exactly once. */
+export function plant(text: string, { file, find, replace }: Edit): string {
   const words = find.split(/\s+/).map((word) => RegExp.escape(word));
   const [before, after, ...more] = text.split(new RegExp(words.join("\\s+")));
   if (before === undefined || after === undefined || more.length > 0) {

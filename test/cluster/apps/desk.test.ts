@@ -13,7 +13,10 @@ import { RogueTeam } from "../../harness/fleet/rogue-team.ts";
 import { needPrograms } from "../../harness/programs.ts";
 import { writeRandomImage } from "../../system/kubernetes/images.ts";
 
-/** The desk, the server and a site without Kubernetes. Such a site fetches each release, and then waits. */
+/**
+ * The desk, the server and a site without Kubernetes. Such a site fetches each release, and then waits. The cases share their apps and
+ * count on the numbers of earlier releases, so add a new case last, or give it an app of its own.
+ */
 
 needPrograms("helm", "kubectl", "skopeo");
 const TOPICS = fleetTopics({ fleet: "shop", site: "0421" });
