@@ -44,14 +44,14 @@ const LONG_TIMEOUT = { timeoutMs: DEADLINE_MS } as const;
 const textOf = (found: Uint8Array): string => Buffer.from(found).toString("latin1");
 const ALL = { key: bytesOf("\0"), rangeEnd: bytesOf("\0") };
 
-async function write(node: StoreNode, method: KvMethod, request: Uint8Array) {
+async function write(node: StoreNode, method: KvMethod, request: Uint8Array, timeMs?: number) {
   const [result] = await node.applyNext((index) =>
-    commandEntry(index, batchOf(index, [{ kind: "kv", method, request }])),
+    commandEntry(index, batchOf(index, [{ kind: "kv", method, request }], timeMs)),
   );
   return result;
 }
 
-const expire = (node: StoreNode) => write(node, "lease-expire", new Uint8Array(0));
+const expire = (node: StoreNode, timeMs?: number) => write(node, "lease-expire", new Uint8Array(0), timeMs);
 const grant = (node: StoreNode, id: number) =>
   write(node, "lease-grant", LEASE_GRANT_REQUEST.encode({ id, ttl: 1 }));
 const put = (node: StoreNode, key: string, value: string, lease = 0) =>
@@ -397,6 +397,26 @@ t.test("the largest deletion that is allowed is no more work than writing its ke
   const ratio = process.cpuUsage(before).user / writing;
   t.ok(ratio < 2, `${ratio.toFixed(1)} times the CPU`);
   t.equal(deleted?.kind === "kv" && DELETE_RANGE_RESPONSE.decode(deleted.response).deleted, count);
+});
+
+t.test("a lease keeps its remaining time when the leader's clock jumps", async (t) => {
+  const node = await StoreNode.create();
+  t.teardown(() => node.remove());
+  const keysAt = async (timeMs: number) => {
+    await expire(node, timeMs);
+    return (await range(node, ALL)).kvs.map(({ key }) => textOf(key));
+  };
+  for (const [key, leapMs] of Object.entries({ forward: 7_200_000, backward: -7_200_000 })) {
+    await write(node, "lease-grant", LEASE_GRANT_REQUEST.encode({ id: 7, ttl: 60 }));
+    const endMs = timeOf(node.store.applied.index) + 60_000 + leapMs;
+    await put(node, key, "1", 7);
+    await node.applyNext((index) =>
+      commandEntry(index, { kind: "clock-leap", timeMs: timeOf(index) + leapMs, leapMs }),
+    );
+    t.equal(node.store.kv.leaseEndMs, endMs, `${key}: the leader knows when to expire it`);
+    t.strictSame(await keysAt(endMs - 1), [key], `${key}: its key does not vanish early`);
+    t.strictSame(await keysAt(endMs), [], `${key}: its key does not linger`);
+  }
 });
 
 t.test("a lease that has lost some of its keys cannot be revived", async (t) => {
