@@ -50,7 +50,7 @@ function createObjects(): ObjectsService {
   };
 }
 
-/** The boxes `a` and `b`, with a daily interval. Setting `skippedMs` moves their clock forward. */
+/** The boxes `a` and `b`, with a daily interval. Setting `skippedMs` moves their clock. */
 async function openSite(t: Test) {
   const site = { skippedMs: 0, sources: [] as BackupSource[], peers: new Map<string, Peer>() };
   const objects = createObjects();
@@ -118,6 +118,22 @@ t.test("a failing source waits for its retry, starves no other, and is reported 
   t.match(texts()[1], /^The last backup of good is from 2027-01-01T00:00:00Z\. Its box is down/);
   await a.schedule.backUpDue();
   t.equal(a.schedule.problems.length, 1);
+});
+
+t.test("a backup that a wrong clock has dated in the future does not postpone the next", async (t) => {
+  const { site, add, a } = await openSite(t);
+  let backups = 0;
+  add("database", "a", async () => backups++);
+  const backupsBy = async (day: number) => {
+    site.skippedMs = day * 24 * HOUR_MS;
+    await a.schedule.backUpDue();
+    return backups;
+  };
+  t.equal(await backupsBy(365), 1);
+  t.equal(await backupsBy(364.9), 1, "a small correction needs no new backup");
+  t.equal(await backupsBy(0), 2, "a large one does");
+  t.equal(await backupsBy(0.5), 2);
+  t.equal(await backupsBy(1), 3, "the interval counts from the corrected time");
 });
 
 t.test("a repository that nothing prunes is a problem after a week", async (t) => {
