@@ -3,9 +3,10 @@ import { generateKeyPairSync } from "node:crypto";
 import { once } from "node:events";
 import { readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { isDeepStrictEqual } from "node:util";
 import t, { type Test } from "tap";
 import { createProblem, type Problem } from "../../../agent/core/status/problems.ts";
-import { prepareRollout } from "../../../agent/desk/fleet/rollout/rollout.ts";
+import { bytesOf, prepareRollout } from "../../../agent/desk/fleet/rollout/rollout.ts";
 import { desiredState } from "../../../agent/protocol/documents/desired-state.ts";
 import { type FleetDocument, openDocument } from "../../../agent/protocol/documents/fleet-document.ts";
 import { changeProblem } from "../../../agent/protocol/reports/change-problems.ts";
@@ -326,6 +327,29 @@ t.test("trivet rollout run", async (t) => {
     });
   });
 
+  void t.test("leaves skipped sites out of the share that may fail", async (t) => {
+    const { run, prepare, documents } = await start(t, 3, (site, document) =>
+      site === "0002" && isStep(document) ? REFUSED : {},
+    );
+    const versions = await prepare("--steps", "100");
+    // One of two sites is above the limit, and one of three would be below it.
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--skip", "0003", "--stop-at", "40"), {
+      code: 1,
+      stdout: /being rolled back/,
+    });
+    t.strictSame(versionsOf(documents), versions);
+  });
+
+  void t.test("stops where it is if the only pilot that is online is skipped", async (t) => {
+    const { run, prepare, documents } = await start(t, 3, (site) => (site === "0001" ? null : {}));
+    const [first] = await prepare("--pilots", "0001,0002", "--steps", "100");
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s", "--skip", "0002"), {
+      code: 1,
+      stderr: /No site .* is online/,
+    });
+    t.strictSame(versionsOf(documents), [first]);
+  });
+
   void t.test("stops where it is if no pilot comes online", async (t) => {
     const { run, prepare, documents } = await start(t, 2, (site) => (site === "0001" ? null : {}));
     const [first] = await prepare(...PILOT);
@@ -531,3 +555,30 @@ t.test("prepareRollout() gives the pilots the new document, and the other sites 
   const elsewhere = { ...after, broker: { url: "mqtt://other:1883" } };
   t.throws(() => prepareRollout({ before, after: elsewhere, ...options }), { code: "document-refused" });
 });
+
+t.test(
+  "prepareRollout() never takes the change back from a site that an earlier step has reached",
+  async (t) => {
+    const before: FleetDocument = { fleet: "shop", version: 1 };
+    const till = { from: "https://files.example/till.tvt", sha256: "2".repeat(64), bytes: 1, version: "2" };
+    const after: FleetDocument = { ...before, apps: { till: { vat: 7 } }, software: { till } };
+    const sites = Array.from({ length: 100 }, (_, nth) => String(nth + 1).padStart(4, "0"));
+    const pilots = sites.slice(0, 5);
+    const wantedOf = (fleet: FleetDocument, site: string) => {
+      const { programs, software } = desiredState({ fleet, site: null }, { fleet: "shop", site, node: null });
+      return { programs, till: software.get("till")?.version };
+    };
+    const options = { file: "a", pilots, shares: [10, 50], key: privateKey, version: 2 };
+    let reached = pilots;
+    for (const step of prepareRollout({ before, after, ...options }).steps) {
+      const { content } = openDocument(bytesOf(step), [publicKey]);
+      const changed = sites.filter((site) =>
+        isDeepStrictEqual(wantedOf(content, site), wantedOf(after, site)),
+      );
+      const reverted = reached.filter((site) => !changed.includes(site));
+      t.strictSame(reverted, [], step.label);
+      reached = changed;
+    }
+    t.strictSame(reached, sites);
+  },
+);
