@@ -94,6 +94,9 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
   await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ ...base, apps: { till: { vat: 7 } } }));
   return {
     cwd,
+    fleet,
+    /** The private key that all sites share. */
+    identity: identity.privateKey,
     documents,
     run,
     /** Clears the fleet document's topic, as a broker restart would. */
