@@ -51,6 +51,32 @@ await t.test("what the client has seen is what is committed, and nobody else see
   for (const agent of cluster.agents) t.strictSame(await new HranaSession(() => agent).run(all), seen);
 });
 
+await t.test("a read does not change the random numbers that the transaction's writes commit", async (t) => {
+  const insert = "INSERT INTO sale (what) VALUES ('lucky') RETURNING luck";
+  const till = connect();
+  const seen = await till.run("BEGIN", "SELECT random()", insert);
+  await till.run("COMMIT");
+  t.strictSame(await ask("SELECT luck FROM sale WHERE what = 'lucky'"), seen);
+});
+
+await t.test("a table may be rebuilt only with the rows that others refer to", async (t) => {
+  await ask(`CREATE TABLE shelf (id INTEGER PRIMARY KEY); INSERT INTO shelf VALUES (1), (2);
+    CREATE TABLE tin (shelf REFERENCES shelf ON DELETE CASCADE); INSERT INTO tin VALUES (2)`);
+  const rebuildWith = (id: number) =>
+    ask(
+      "BEGIN",
+      "CREATE TABLE rebuilt (id INTEGER PRIMARY KEY)",
+      `INSERT INTO rebuilt VALUES (${id})`,
+      "DROP TABLE shelf",
+      "ALTER TABLE rebuilt RENAME TO shelf",
+      "COMMIT",
+    );
+  await t.rejects(rebuildWith(1), { code: "SQLITE_CONSTRAINT" });
+  t.strictSame(await ask("SELECT id FROM shelf"), [["1"], ["2"]]);
+  await rebuildWith(2);
+  t.strictSame(await ask("SELECT * FROM shelf, tin"), [["2", "2"]]);
+});
+
 await t.test("savepoints work as in SQLite, whatever their names", async (t) => {
   const insert = (what: string): string => `INSERT INTO sale (what) VALUES ('${what}')`;
   const till = connect();

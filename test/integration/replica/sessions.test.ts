@@ -158,6 +158,18 @@ t.test("a write waits while the time is in doubt, and gets the time that is then
   t.ok(Math.abs(lateMs) < 60_000, `the row is dated ${lateMs} ms ago`);
 });
 
+t.test("a transaction that gives up waiting for the time leaves the write lock to others", async (t) => {
+  const leader = trio.nodes.find(({ replica }) => replica.leadership.isLeader);
+  if (leader === undefined) throw new Error("no leader");
+  const statements = [statement("DELETE FROM kept WHERE id < 0")];
+  const begin = { kind: "begin", key: "late", client: "till", isReadOnly: false, statements } as const;
+  trio.isTimeInDoubt = true;
+  await t.rejects(leader.sql.transact(begin, { timeoutMs: 1_000 }));
+  trio.isTimeInDoubt = false;
+  leader.replica.timeSettled();
+  t.match(await leader.sql.execute(statements, OPTIONS), [{ kind: "changed" }]);
+});
+
 t.test("execute() never reports that nothing was done after a response was lost", async (t) => {
   const { sql } = trio.follower();
   const id = await sql.openSession(OPTIONS);
