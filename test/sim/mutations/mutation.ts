@@ -4,7 +4,7 @@ export interface Edit {
   readonly file: string;
   /** Must occur exactly once in the file, ignoring white space. */
   readonly find: string;
-  /** Never empty: an `if` without braces would take the next statement as its body. */
+  /** Never empty in place of a whole statement: an `if` without braces would take the next statement as its body. */
   readonly replace: string;
 }
 

@@ -7,8 +7,9 @@ import { isProgramError, Violation } from "../../sim/checks/violation.ts";
 import { dismiss } from "../../sim/mutations/hunt.ts";
 import { editsOf } from "../../sim/mutations/mutation.ts";
 import { MUTATIONS } from "../../sim/mutations/mutations.ts";
-import { marksIn, rewriteSource } from "../../sim/rewrite-source.ts";
+import { marksIn, plant, rewriteSource } from "../../sim/rewrite-source.ts";
 import { runSimulator } from "../../sim/run-simulator.ts";
+import { BUGS } from "../../system/planted/bugs.ts";
 
 const SEEDS = parameter("SEEDS", 2);
 
@@ -43,6 +44,11 @@ t.test("rewriteSource() turns marks into calls and plants the bug", (t) => {
   t.throws(() => rewriteSource(text, [{ ...mutation, find: "d();" }]), /finds its place 0 times in f.ts/);
   t.throws(() => rewriteSource(`${text}${text}`, [mutation]), /finds its place 2 times/);
   t.end();
+});
+
+t.test("every bug of system/planted finds its place in the agent, once", async (t) => {
+  for (const bug of BUGS)
+    t.doesNotThrow(() => plant(readFileSync(projectPath("agent", bug.file), "utf8"), bug), bug.name);
 });
 
 t.test("every mutation finds its place in the agent, once", (t) => {
