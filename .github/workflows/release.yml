@@ -1,4 +1,4 @@
-# Builds, tests and signs a release, and attaches its files to a draft on GitHub. docs/develop.md has the steps around it.
+# Builds, tests and signs a release, and attaches its files to a draft on GitHub. docs/release.md has the steps around it.
 #
 # The jobs are separate so that each has only what it needs. The tests, which run many other people's programs as root, get neither the
 # release key nor a token that can write. Only the last job can write to the repository, and it runs no code of the project.
@@ -33,7 +33,7 @@ jobs:
           HAS_KEY: ${{ secrets.RELEASE_KEY != '' }}
         run: |
           if [ "$HAS_KEY" != true ]; then
-            echo "::error::The secret RELEASE_KEY is not set. See 'Make a release' in docs/develop.md."
+            echo "::error::The secret RELEASE_KEY is not set. See docs/release.md."
             exit 1
           fi
 

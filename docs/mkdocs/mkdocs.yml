@@ -98,4 +98,7 @@ nav:
           - Security policy: source/SECURITY.md
           - Contributing: source/CONTRIBUTING.md
           - Develop: develop.md
+          - The simulator: simulator.md
+          - Benchmarks: benchmarks.md
+          - Make a release: release.md
   - Troubleshooting: troubleshooting.md

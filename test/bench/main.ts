@@ -91,7 +91,7 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
 
 const USAGE = `Usage: npm run bench -- [NAME] [FLAG...]
 
-The default benchmark is "stores". docs/develop.md lists the flags.`;
+The default benchmark is "stores". docs/benchmarks.md lists the flags.`;
 
 const args = process.argv.slice(2);
 const [name = "stores", ...flags] =

@@ -84,7 +84,7 @@ t.test("install.sh refuses an older release of the same key", async (t) => {
 });
 
 t.test("the commands of the docs verify a release, with its install.sh", async (t) => {
-  const commands = /^openssl dgst .*\n.*/m.exec(readFileSync(projectPath("docs/develop.md"), "utf8"))?.[0];
+  const commands = /^openssl dgst .*\n.*/m.exec(readFileSync(projectPath("docs/release.md"), "utf8"))?.[0];
   const output = execFileSync("sh", ["-ec", commands ?? "false"], { cwd: makeRelease(), encoding: "utf8" });
   t.match(output, /^Verified OK\ninstall.sh: OK\n/);
 });
