@@ -3,14 +3,7 @@ import type { Backup } from "../../protocol/backups/backup.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
 import { fetchBackups, formatBackups, runBackupJob } from "../backup-jobs.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
-import {
-  type Command,
-  type CommandGroup,
-  JSON_FLAG,
-  type ParsedArguments,
-  printResult,
-  refuseFlags,
-} from "../command.ts";
+import { type Command, JSON_FLAG, type ParsedArguments, printResult, refuseFlags } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { fetchBackup, takeReplaced } from "../whole-database.ts";
 
@@ -72,8 +65,5 @@ const listCommand: Command = {
   },
 };
 
-export const backupCommand: CommandGroup = {
-  name: "backup",
-  summary: "make and list backups",
-  subcommands: [createCommand, listCommand],
-};
+/** The subcommands of `trivet backup` that ask a box. */
+export const BOX_COMMANDS: readonly Command[] = [createCommand, listCommand];

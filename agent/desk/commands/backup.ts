@@ -10,7 +10,7 @@ import {
   printResult,
   UsageError,
 } from "../../cli/command.ts";
-import { backupCommand as boxCommand } from "../../cli/commands/backup.ts";
+import { BOX_COMMANDS } from "../../cli/commands/backup.ts";
 import { count } from "../../platform/text/count.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { knownFleet, knownSite } from "../../server/fleet/fleet-file.ts";
@@ -58,12 +58,10 @@ const DESK_COMMANDS: readonly Command[] = [
 
 /** `trivet backup`: the subcommands of a box, and those of head office. */
 export const backupCommand: CommandGroup = {
-  ...boxCommand,
+  name: "backup",
   summary: "make, list, check and prune backups",
   subcommands: [
-    ...boxCommand.subcommands.map((each) =>
-      each.name === "list" ? { ...each, runWithoutSite: list } : each,
-    ),
+    ...BOX_COMMANDS.map((each) => (each.name === "list" ? { ...each, runWithoutSite: list } : each)),
     ...DESK_COMMANDS,
   ],
 };
