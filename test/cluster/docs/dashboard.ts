@@ -43,7 +43,7 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
     await untilPart(page, leader.name, "leader");
     await untilPart(page, other.name, "voter");
     await page.getByText("HA: yes, 3 of 3 voters").waitFor();
-    await page.waitForFunction("/: healthy$/.test(document.title)");
+    await page.waitForFunction(() => /: healthy$/.test(document.title));
   });
 
   await t.test("shows which nodes lag, even when a follower serves it", async () => {
@@ -89,7 +89,7 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
   await t.test("fits a phone screen and follows the user's colour scheme", async (t) => {
     await page.setViewportSize(PHONE);
     // The charts resize a moment later.
-    await page.waitForFunction(`document.documentElement.scrollWidth === ${PHONE.width}`);
+    await page.waitForFunction((width) => document.documentElement.scrollWidth === width, PHONE.width);
     const colour = "getComputedStyle(document.body).backgroundColor";
     await page.emulateMedia({ colorScheme: "dark" });
     const dark = await page.evaluate(colour);
@@ -104,7 +104,7 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
     const next = await cluster.untilLed();
     await untilPart(page, next.name, "leader");
     await page.getByText(`${next.name} became the leader`).first().waitFor();
-    await page.waitForFunction("/: degraded$/.test(document.title)");
+    await page.waitForFunction(() => /: degraded$/.test(document.title));
     await page
       .getByRole("region", { name: "Needs attention" })
       .getByText(`${leader.name} is unreach`)

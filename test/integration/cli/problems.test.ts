@@ -129,7 +129,7 @@ t.test("every client agrees on the severity of every kind of problem", async (t)
         "the metric",
       );
 
-      await page.waitForFunction(`document.title === "shop: ${title}"`);
+      await page.waitForFunction((expected) => document.title === expected, `shop: ${title}`);
       t.match(await page.locator(`header.${tone} .large`).textContent(), headline, "the dashboard");
       t.match(await page.locator(".problems li").textContent(), new RegExp(`^${severity} .*#${id}$`));
 

@@ -122,7 +122,7 @@ async function demo(): Promise<void> {
         });
         t.match(await trivet("status", "--check"), { code: 3 });
         await page.getByRole("row", { name: `node-${node} unreachable` }).waitFor();
-        await page.waitForFunction("/: degraded$/.test(document.title)");
+        await page.waitForFunction(() => /: degraded$/.test(document.title));
         await page.getByRole("button", { name: "Run" }).click();
         await page.getByRole("cell", { name: "coffee" }).waitFor();
         await page.close();
