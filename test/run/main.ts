@@ -42,7 +42,7 @@ for (const [name, stage] of Object.entries(STAGES)) {
   const ended = await runFiles(
     programs.map((file) => coverage?.enable(file) ?? file),
     {
-      jobs: jobs === null ? stage.jobs : { min: jobs, max: jobs },
+      jobs: jobs ?? stage.jobs,
       timeoutSeconds: stage.timeoutMs / 1_000,
       env,
       outputDirectory: projectPath(".test-output"),

@@ -1,24 +1,12 @@
 import { existsSync } from "node:fs";
-import { cpus } from "node:os";
-import { setTimeout as delay } from "node:timers/promises";
 import { indent } from "./parse-tap.ts";
 import { type FileOptions, type FileResult, runFile, type TestFile } from "./run-file.ts";
 
 const SLOWEST_SHOWN = 5;
 const SKIPPING_FILES_SHOWN = 3;
-/** A file needs about this long until its load shows. */
-const LOAD_SAMPLE_MS = 2_000;
-/** With less idle time than this, another file would only starve the agents of the others. */
-const IDLE_SHARE_MIN = 0.2;
-
-/** How many files run at the same time. Beyond `min`, a file starts only while the processors have time for it, as with `make -l`. */
-export interface Jobs {
-  readonly min: number;
-  readonly max: number;
-}
 
 export interface RunOptions extends FileOptions {
-  readonly jobs: Jobs;
+  readonly jobs: number;
   /** Whether to print a line for each file that passes. */
   readonly isVerbose: boolean;
   readonly onEnded?: (file: TestFile) => void;
@@ -30,35 +18,21 @@ export async function runFiles(
   files: readonly TestFile[],
   options: RunOptions,
 ): Promise<readonly FileResult[]> {
-  const { min, max } = options.jobs;
-  options.print(`Running ${files.length} test files, ${min === max ? min : `${min} to ${max}`} at a time.`);
+  options.print(`Running ${files.length} test files, ${options.jobs} at a time.`);
   const results: FileResult[] = [];
-  const run = async (file: TestFile): Promise<void> => {
-    const result = await runFile(file, options);
-    results.push(result);
-    options.onEnded?.(file);
-    if (hasFailed(result)) options.print(headline(result));
-    else if (options.isVerbose) options.print(`PASS ${file.name} (${result.seconds.toFixed(0)} s)`);
-  };
-  const running = new Set<Promise<unknown>>();
-  for (const file of files) {
-    while (running.size >= min) {
-      const hasIdleTime = await Promise.race([sampleIdleTime(), Promise.race(running).then(() => false)]);
-      if (hasIdleTime && running.size < max) break;
+  // All workers take from one iterator.
+  const queue = files.values();
+  const work = async (): Promise<void> => {
+    for (const file of queue) {
+      const result = await runFile(file, options);
+      results.push(result);
+      options.onEnded?.(file);
+      if (hasFailed(result)) options.print(headline(result));
+      else if (options.isVerbose) options.print(`PASS ${file.name} (${result.seconds.toFixed(0)} s)`);
     }
-    const job: Promise<unknown> = run(file).then(() => running.delete(job));
-    running.add(job);
-  }
-  await Promise.all(running);
+  };
+  await Promise.all(Array.from({ length: options.jobs }, work));
   return results;
-}
-
-/** Watches the processors for a moment, and resolves with whether they had time to spare. */
-async function sampleIdleTime(): Promise<boolean> {
-  const idleMs = (): number => cpus().reduce((sum, { times }) => sum + times.idle, 0);
-  const beforeMs = idleMs();
-  await delay(LOAD_SAMPLE_MS, null, { ref: false });
-  return (idleMs() - beforeMs) / (LOAD_SAMPLE_MS * cpus().length) >= IDLE_SHARE_MIN;
 }
 
 export function hasFailed({ failure }: FileResult): boolean {

@@ -5,17 +5,18 @@ import { projectPath } from "../harness/project.ts";
 import { DEADLINE_MS } from "../harness/until.ts";
 import { LONG_FORMS } from "../system/long-forms.ts";
 import type { TestFile } from "./run-file.ts";
-import type { Jobs } from "./run-files.ts";
 
 /** Files that run side by side. */
 export interface Stage {
-  readonly jobs: Jobs;
+  /** How many files run at the same time. */
+  readonly jobs: number;
   /** The limit for each file. */
   readonly timeoutMs: number;
 }
 
 const SUFFIX = ".test.ts";
-const CORES = availableParallelism();
+/** Tests spend some of their time waiting, so there is one job more than there are cores. Further jobs would only starve the agents. */
+const JOBS = availableParallelism() + 1;
 
 /** Each tier is a folder in `test/`. */
 export const TIERS = {
@@ -27,10 +28,9 @@ export const TIERS = {
 
 /** The stages run one after the other. */
 export const STAGES = {
-  unit: { jobs: { min: CORES + 1, max: CORES + 1 }, timeoutMs: 5 * DEADLINE_MS },
-  // These files spend more than half of their time waiting for timers and for other processes.
-  shared: { jobs: { min: CORES + 1, max: 4 * CORES }, timeoutMs: 10 * DEADLINE_MS },
-  system: { jobs: { min: 1, max: 1 }, timeoutMs: 160 * DEADLINE_MS },
+  unit: { jobs: JOBS, timeoutMs: 5 * DEADLINE_MS },
+  shared: { jobs: JOBS, timeoutMs: 10 * DEADLINE_MS },
+  system: { jobs: 1, timeoutMs: 160 * DEADLINE_MS },
 } satisfies Record<string, Stage>;
 
 export function stageOf({ name }: TestFile): Stage {

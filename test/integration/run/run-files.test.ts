@@ -16,7 +16,7 @@ async function run(t: Test, sources: Readonly<Record<string, string>>) {
   });
   const printed: string[] = [];
   const results = await runFiles(files, {
-    jobs: { min: 2, max: 2 },
+    jobs: 2,
     timeoutSeconds: 120,
     env: {},
     outputDirectory: directory,
