@@ -1,4 +1,5 @@
 // biome-ignore-all lint/suspicious/noTemplateCurlyInString: these are the placeholders of manifests.
+import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
 import { AccessTokens } from "../../../agent/core/security/access-tokens.ts";
 import type { Scope } from "../../../agent/platform/async/scope.ts";
@@ -80,16 +81,14 @@ const CLAIM: Manifest = {
 };
 
 /** Returns the status that a kubelet would report for a pod with this image. */
-function statusFor(image: string, wallMs: number): object {
+function statusFor(image: string, wallMs: number, restartCount: number): object {
   const ended = (exitCode: number) => ({
     terminated: { exitCode, finishedAt: new Date(wallMs + 2_000).toISOString() },
   });
   const status = (phase: string, isReady: boolean, container: object) => ({
     phase,
     conditions: [{ type: "Ready", status: isReady ? "True" : "False" }],
-    containerStatuses: [
-      { name: "main", image, imageID: image, ready: isReady, restartCount: 0, ...container },
-    ],
+    containerStatuses: [{ name: "main", image, imageID: image, ready: isReady, restartCount, ...container }],
   });
   if (image.startsWith("serves")) return status("Running", true, { state: { running: {} } });
   if (image.startsWith("completes")) return status("Succeeded", false, { state: ended(0) });
@@ -109,6 +108,7 @@ class App {
   readonly started: string[] = [];
   wanted: Revision | null = null;
   hasImages = true;
+  boxesDown: readonly string[] = [];
   readonly #name: string;
   readonly #entry: CatalogEntry;
   readonly #releases: Release[] = [];
@@ -137,7 +137,7 @@ class App {
       client: () => client,
       releaseOf: ({ number }) => this.#releases[number - 1],
       isImported: () => this.hasImages,
-      boxesDown: () => [],
+      boxesDown: () => this.boxesDown,
       renderOptions: () => ({ fleet: "shop", site: "0421", unseal: () => null }),
     });
     return { scope, controller };
@@ -173,8 +173,8 @@ class App {
     );
   }
 
-  /** Runs the site until `isDone`. Resolves with what the site then reports. */
-  until(what: string, isDone: (summary: ReturnType<typeof summarize>) => unknown) {
+  /** Runs the site until `isDone`. Resolves with what the site then reports. The clock skips `skipMs` between looks at an installed app. */
+  until(what: string, isDone: (summary: ReturnType<typeof summarize>) => unknown, skipMs = 5_000) {
     let last = "";
     return until(what, DEADLINE_MS, async () => {
       const state = await changeState(objects, this.#name, () => ({}));
@@ -182,7 +182,7 @@ class App {
       const summary = summarize(app, null);
       last = JSON.stringify(summary);
       // The controller looks at an installed app every few seconds.
-      if (summary.state !== "installing") this.clock.skip(5_000);
+      if (summary.state !== "installing") this.clock.skip(skipMs);
       this.#box.controller.reconcile([app]);
       await this.#startPods();
       return (await isDone(summary)) ? summary : null;
@@ -198,9 +198,20 @@ class App {
     return this.until(`only ${images} run`, async () => (await list()).join() === images.join());
   }
 
-  async setStatus({ metadata }: Found, image: string): Promise<void> {
+  /** Lets the pod with this image crash once more. Resolves with how often it has been restarted. */
+  async crash(image: string): Promise<number> {
+    const pod = (await this.list("pods")).find(({ spec }) => spec.containers[0].image === image);
+    if (pod === undefined) return 0;
+    const restarts = (pod.status?.containerStatuses?.[0]?.restartCount ?? 0) + 1;
+    await this.setStatus(pod, "crashes", restarts);
+    // The site looks at the pods four times a second.
+    await delay(300);
+    return restarts;
+  }
+
+  async setStatus({ metadata }: Found, image: string, restartCount = 0): Promise<void> {
     await client.patch(`${this.pathOf("pods")}/${metadata.name}/status`, {
-      status: statusFor(image, this.clock.wallMs()),
+      status: statusFor(image, this.clock.wallMs(), restartCount),
     });
   }
 
@@ -268,6 +279,79 @@ t.test("a release whose pods crash or hang is rolled back when its time is up", 
     t.strictSame(await app.configs(), { prices: "1" });
   }
   t.strictSame(app.started, ["serves", "crashes", "hangs"], "the good pod has served throughout");
+});
+
+t.test("a crash loop fails a release long before its time is up", async (t) => {
+  const app = new App(t, "loop");
+  app.ship([web("serves"), config("prices")]);
+  await app.untilState("ready");
+
+  app.ship([web("crashes"), config("prices")]);
+  const failed = await app.until("it has failed", async ({ state }) => {
+    await app.crash("crashes");
+    return state === "failed";
+  });
+  t.has(failed, { reason: "Deployment web: main crashes (exit code 7)", running: 1 });
+  await app.untilPods("serves");
+});
+
+t.test(
+  "a release has its full time if its pods crash for want of another part, or only old ones do",
+  async (t) => {
+    const app = new App(t, "patient");
+    const crashOften = (image: string) =>
+      app.until("it has looped", async () => (await app.crash(image)) >= 8);
+    const database = { ...hook("hangs"), metadata: { name: "migrate" } };
+    app.ship([web("crashes"), config("prices"), database]);
+    await app.until("both have started", () => app.started.length === 2);
+    t.has(await crashOften("crashes"), { state: "installing" }, "while a Job runs");
+
+    app.ship([web("serves"), config("prices")]);
+    await app.untilState("ready");
+    await app.untilPods("serves");
+    // A pod's age is in whole seconds.
+    await delay(1_000);
+    app.ship([web("hangs-too"), config("prices")]);
+    await app.until("the new pod has started", () => app.started.includes("hangs-too"));
+    t.has(await crashOften("serves"), { state: "installing" }, "while the new pod starts");
+  },
+);
+
+t.test("an app whose only pod is on a dead box is unhealthy at once", async (t) => {
+  const app = new App(t, "stranded");
+  const spec = { nodeName: "till-2", containers: [{ name: "main", image: "serves" }] };
+  app.ship([{ apiVersion: "v1", kind: "Pod", metadata: { name: "scale" }, spec }]);
+  await app.untilState("ready");
+
+  // Failover marks the pods that it cannot move as not ready.
+  const [pod] = (await app.list("pods")) as [Found];
+  app.boxesDown = ["till-2"];
+  await app.setStatus(pod, "hangs");
+  const sinceMs = app.clock.wallMs();
+  const unhealthy = await app.until("it is unhealthy", ({ state }) => state === "unhealthy", 0);
+  t.ok(app.clock.wallMs() - sinceMs < 60_000, "without the minute that moving pods get");
+  t.has(unhealthy, { reason: "Pod scale: its pods are not ready", isExcused: true });
+  app.boxesDown = [];
+  await app.setStatus(pod, "serves");
+  await app.untilState("ready");
+});
+
+t.test("an object with Helm's policy `keep` outlives its release and its app", async (t) => {
+  const app = new App(t, "kept");
+  const kept = (name: string) => config(name, "1", { annotations: { "helm.sh/resource-policy": "keep" } });
+  app.ship([kept("dropped"), kept("password"), config("prices")]);
+  await app.untilState("ready");
+  app.ship([kept("password"), config("prices")]);
+  await app.untilState("ready");
+  app.wanted = null;
+  await app.untilState("absent");
+  t.strictSame(await app.configs(), { dropped: "1", password: "1" });
+
+  app.ship([config("password", "2")]);
+  await app.untilState("ready");
+  app.wanted = null;
+  await app.untilState("absent");
+  t.strictSame(await app.configs(), { dropped: "1" }, "a release without the policy takes it back");
 });
 
 t.test("a hook runs before an upgrade, stops it by failing, and does not run for a rollback", async (t) => {

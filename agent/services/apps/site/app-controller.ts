@@ -162,9 +162,8 @@ export class AppController {
       const { objects } = this.#render(app, good) ?? {};
       if (objects === undefined) return;
       await changeState(this.#options.objects, name, () => ({ hooks: nameUpgradeHooks(objects) }));
-      const isBoxDown = () => boxesDown().length > 0;
       const disturbedMs = () => this.#disturbance.atMs;
-      const watchdog = new Watchdog({ clock, entry, cluster, objects, isBoxDown, disturbedMs });
+      const watchdog = new Watchdog({ clock, entry, cluster, objects, boxesDown, disturbedMs });
       this.#watchdogs.set(name, { input, watchdog });
       admin.signal.addEventListener("abort", () => this.#watchdogs.delete(name), { once: true });
     }
@@ -196,6 +195,10 @@ export class AppController {
               now.entry.team?.role === entry.team?.role,
           ),
         isBoxDown: () => boxesDown().length > 0,
+        isOtherPending: () =>
+          this.#apps.some(
+            (other) => other.name !== name && other.wanted && needsInstalling(other.state, other.wanted),
+          ),
       })
     );
   }

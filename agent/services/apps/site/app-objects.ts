@@ -157,8 +157,8 @@ export class AppObjects {
   }
 
   /**
-   * Deletes the object if the app has created it. A claim is deleted only if it has never had a volume, whoever has created it. This uses the
-   * agent's own rights, since the app's may have shrunk. So pass only a path that the app has been allowed to use.
+   * Deletes the object if the app has created it, and does not ask to keep it. A claim is deleted only if it has never had a volume, whoever
+   * has created it. This uses the agent's own rights, since the app's may have shrunk. So pass only a path that the app has been allowed to use.
    */
   async prune(path: string): Promise<void> {
     const { app, entry, access, admin } = this.#options;
@@ -168,7 +168,7 @@ export class AppObjects {
     if (present === null || owner === app || entry.team) await revokeToken(access, path);
     if (present === null || present.kind === "PersistentVolume") return;
     const isUnused = present.status?.phase === "Pending";
-    if (present.kind === "PersistentVolumeClaim" ? isUnused : owner === app)
+    if (present.kind === "PersistentVolumeClaim" ? isUnused : owner === app && !isKept(present))
       await this.delete({ path }, admin);
   }
 
@@ -196,6 +196,11 @@ export class AppObjects {
       ({ spec: { scaleTargetRef: target } }) => target.kind === kind && target.name === metadata.name,
     );
   }
+}
+
+/** See https://helm.sh/docs/howto/charts_tips_and_tricks/#tell-helm-not-to-uninstall-a-resource */
+function isKept({ metadata }: Live): boolean {
+  return metadata.annotations?.["helm.sh/resource-policy"]?.trim().toLowerCase() === "keep";
 }
 
 /** The fields of a workload's spec that a site reads. Kubernetes validates them. */

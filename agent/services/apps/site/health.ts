@@ -43,6 +43,7 @@ export interface Live extends KubeObject {
     };
     readonly volumes?: readonly { readonly persistentVolumeClaim?: { readonly claimName: string } }[];
     readonly restartPolicy?: string;
+    readonly nodeName?: string;
   };
   readonly status?: Partial<Readonly<Record<Count, number>>> & {
     readonly phase?: string;
@@ -72,6 +73,8 @@ export interface Fault {
   readonly container?: Container | undefined;
   /** How the container has crashed. */
   readonly end?: ContainerState["terminated"];
+  /** True if the pod that has crashed has the object's present template, and is not left from an earlier one. */
+  readonly isUpdated?: boolean;
   /** Kubernetes' own words, which may quote a value. */
   readonly message?: string | undefined;
   /** True if the pod may be waiting for a box that is down. */
@@ -127,8 +130,11 @@ export async function findFault(
     const { reason = "failed", message } = conditionOf(object, "Failed") ?? {};
     return { ...crash, object, is: "failed", reason: `${title} has failed (${how ?? reason})`, message };
   }
-  if (crash && !isTask(object))
-    return { ...crash, object, is: "crash", reason: `${title}: ${crash.container.name} crashes (${how})` };
+  if (crash && !isTask(object)) {
+    const isUpdated = crash.pod === pods[0] && hasUpdatedPod(object);
+    const reason = `${title}: ${crash.container.name} crashes (${how})`;
+    return { ...crash, object, is: "crash", reason, isUpdated };
+  }
   if (isReady) return null;
   const pod = pods.find((each) => !conditionOf(each, "Ready"));
   const { why, ...rest } = await explainUnready(client, object, pod);
@@ -147,6 +153,15 @@ export function isComplete(object: Live): boolean {
   const isManual = spec.updateStrategy?.type === "OnDelete" || spec.updateStrategy?.rollingUpdate?.partition;
   const updated = isManual ? wanted : (status.updatedReplicas ?? status.updatedNumberScheduled ?? 0);
   return updated >= wanted && available >= wanted && (status.replicas ?? 0) <= wanted;
+}
+
+function hasUpdatedPod({ kind, metadata, status = {} }: Live): boolean {
+  const updated = status.updatedReplicas ?? status.updatedNumberScheduled ?? 0;
+  return kind === "Pod" || (status.observedGeneration === metadata.generation && updated > 0);
+}
+
+export function hasAvailablePod({ status = {} }: Live): boolean {
+  return (status.availableReplicas ?? status.numberAvailable ?? 0) > 0;
 }
 
 async function explainUnready(client: KubeClient, object: Live, pod: Live | undefined) {

@@ -25,6 +25,7 @@ import {
 } from "./app-objects.ts";
 import type { Revision } from "./app-record.ts";
 import { type AppState, isSameRevision, type StateChange } from "./app-state.ts";
+import { CrashLoops } from "./crash-loops.ts";
 import { claimsOf, collectEvidence, type Fault, findFault, hasFailed, isTask, runsPods } from "./health.ts";
 
 const POLL_MS = 1_000;
@@ -45,6 +46,8 @@ export interface InstallationOptions extends Pick<Context, "scope" | "clock"> {
   /** False once the app has another goal, or the controllers have moved to another box. */
   readonly isWanted: () => boolean;
   readonly isBoxDown: () => boolean;
+  /** True while the site has yet to install another app, which this one may need. */
+  readonly isOtherPending: () => boolean;
 }
 
 /**
@@ -209,7 +212,8 @@ export class Installation {
   }
 
   async #untilReady(all: readonly Placed[]): Promise<void> {
-    const { cluster, timeoutMs, isBoxDown, change, clock } = this.#options;
+    const { cluster, timeoutMs, isBoxDown, isOtherPending, change, clock } = this.#options;
+    const loops = new CrashLoops();
     const startMs = clock.wallMs();
     let endMs = clock.nowMs() + timeoutMs;
     const fault = await this.#poll(async () => {
@@ -231,6 +235,8 @@ export class Installation {
         faults.filter((each) => each.is === is),
       )[0];
       if (worst === undefined || worst.is === "failed") return worst ?? null;
+      const loop = loops.find(faults, !isBoxDown() && !isOtherPending());
+      if (loop !== undefined) return loop;
       // A pod that is bound to a dead box says nothing about the release, so the time starts again when the box is back.
       if (isBoxDown() && faults.some(({ needsBox }) => needsBox)) endMs = clock.nowMs() + timeoutMs;
       return clock.nowMs() < endMs ? AGAIN : worst;

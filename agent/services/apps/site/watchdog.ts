@@ -7,11 +7,11 @@ import type { Diagnosis } from "./app-record.ts";
 import type { AppState, StateChange } from "./app-state.ts";
 import { isAccessSecret } from "./app-tokens.ts";
 import { type Condition, findCondition } from "./conditions.ts";
-import { collectEvidence, type Fault, findFault, isTask, runsPods } from "./health.ts";
+import { collectEvidence, type Fault, findFault, hasAvailablePod, isTask, runsPods } from "./health.ts";
 import { lastingOf, withAccessSecrets } from "./installation.ts";
 
 const REPAIR_MS = 30_000;
-/** Pods may be unready for this long, as they are when they move or scale. */
+/** Pods may be unready for this long, as they are when they move or scale, unless a dead box has left their object with none. */
 const UNREADY_MS = 60_000;
 /** A crash is reported for this long. That exceeds the kubelet's longest backoff, so a crash loop is one change in the report. */
 const CRASH_MS = 600_000;
@@ -26,7 +26,8 @@ interface WatchdogOptions {
   readonly cluster: AppObjects;
   /** The good revision's objects as this site applies them. */
   readonly objects: readonly Manifest[];
-  readonly isBoxDown: () => boolean;
+  /** See `AppControllerOptions`. */
+  readonly boxesDown: () => readonly string[];
   /** Returns the Unix time in milliseconds at which a box last died or returned. */
   readonly disturbedMs: () => number;
 }
@@ -120,7 +121,7 @@ export class Watchdog {
   }
 
   async #diagnosePods(state: AppState): Promise<Diagnosis | null> {
-    const { cluster, clock, isBoxDown, disturbedMs } = this.#options;
+    const { cluster, clock, boxesDown, disturbedMs } = this.#options;
     const { readyMs } = state;
     const nowMs = clock.wallMs();
     const sinceMs = Math.max(readyMs, disturbedMs() + DISTURBANCE_MS.after);
@@ -151,15 +152,22 @@ export class Watchdog {
     this.#unreadySinceMs = unready ? Math.min(this.#unreadySinceMs, nowMs) : Number.POSITIVE_INFINITY;
     const isOverdue = nowMs >= Math.max(this.#unreadySinceMs, disturbedMs()) + UNREADY_MS;
     // Other pods may crash because the one that waits for its box is missing.
-    const stranded = isBoxDown() ? faults.find(({ needsBox }) => needsBox) : undefined;
-    const fault = stranded ?? faults.find(({ is }) => is !== "unready") ?? unready;
+    const down = boxesDown();
+    const stranded = faults.filter((each) => isStranded(each, down));
+    const outage = stranded.find(({ object }) => !hasAvailablePod(object));
+    const fault = outage ?? stranded[0] ?? faults.find(({ is }) => is !== "unready") ?? unready;
     if (fault === undefined) return null;
     const previous = findCondition(state, "Unhealthy");
     // A container in a crash loop is also unready for a moment after each crash.
-    if (fault.is === "unready" && !isOverdue) return previous ?? null;
-    const isExcused = fault === stranded || (fault.is === "unready" && isBoxDown());
+    if (fault.is === "unready" && !isOverdue && fault !== outage) return previous ?? null;
+    const isExcused = fault.is === "unready" && down.length > 0;
     const evidence =
       previous?.reason === fault.reason ? previous.evidence : await collectEvidence(cluster.client, fault);
     return { reason: fault.reason, ...(evidence && { evidence }), ...(isExcused && { isExcused }) };
   }
+}
+
+/** True if the pod is on one of the boxes that are `down`, or may be waiting for one. */
+function isStranded({ is, needsBox, pod }: Fault, down: readonly string[]): boolean {
+  return is === "unready" && down.some((name) => needsBox || name === pod?.spec?.nodeName);
 }
