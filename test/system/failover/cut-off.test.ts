@@ -111,7 +111,7 @@ t.test("a box is cut off, and two pods of a StatefulSet never run at once", asyn
   await scenario("the leader changes twice", {
     meanwhile: async (victim, others, t) => {
       const [witness] = others as [Box];
-      await eventually("it is marked", async () => /Moving in \d+ s/.test(await witness.trivet("status")));
+      await eventually("it is marked", async () => /Evicting in \d+ s/.test(await witness.trivet("status")));
       for (let changes = 0; changes < 2; changes++) {
         const leader = await scene.find("leader", witness);
         await others.find((box) => box !== leader)?.trivet("node", "transfer");
@@ -183,7 +183,7 @@ t.test("a box is cut off, and two pods of a StatefulSet never run at once", asyn
     await victim.run(["pkill", "-STOP", "-f", "fence.sh$"]);
     await status(/shop-1: The fence service is not working/);
     victim.setCable("down");
-    t.ok(Number((await status(/Moving in (\d+) s/))[1]) > 100_000);
+    t.ok(Number((await status(/Evicting in (\d+) s/))[1]) > 100_000);
     victim.setCable("up");
     await victim.run(["pkill", "-CONT", "-f", "fence.sh$"]);
     await eventually("all is well", () => victim.trivet("status", "--check"));

@@ -164,7 +164,7 @@ t.test("three boxes with Kubernetes", async (t) => {
       });
     t.match(
       await status(
-        /shop-3 is out of service: the box is not responding\. Moved: default\/pulled-\S+, default\/web-\S+\. Moving in \d+ s, after fencing: default\/ledger-0, default\/ticker-0\./,
+        /shop-3 is out of service: the box is not responding\. Evicted: default\/pulled-\S+, default\/web-\S+\. Evicting in \d+ s, after fencing: default\/ledger-0, default\/ticker-0\./,
       ),
       /shop-3 +out of service /,
     );
@@ -175,15 +175,15 @@ t.test("three boxes with Kubernetes", async (t) => {
     ] as const)
       await scene.untilMoved(one, three, app, count);
     await status(
-      /Moved: .*default\/ticker-0, default\/web-\S+\. Pods that use these volumes are waiting for the box: default\/data-ledger-0\./,
+      /Evicted: .*default\/ticker-0, default\/web-\S+\. Pods that use these volumes are waiting for the box: default\/data-ledger-0\./,
     );
     t.match(await one.kubectl("get pod ledger-0"), "Pending");
     const events = await one.kubectl("get events --field-selector=source=trivet");
     for (const line of [
       /BoxOut +node\/shop-3 +shop-3 is out of service: the box is not responding/,
-      /Moved +pod\/web-/,
+      /Evicted +pod\/web-/,
       /WaitingForFence +pod\/ticker-0/,
-      /Moved +pod\/ticker-0/,
+      /Evicted +pod\/ticker-0/,
     ])
       t.match(events, line);
     const logs = await Promise.all([one, two].map((box) => box.run(["cat", "/var/log/trivet.log"])));

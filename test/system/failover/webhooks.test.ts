@@ -97,7 +97,7 @@ t.test("a box dies with the only pod of an admission webhook", async (t) => {
           `${app} is whole`,
         );
       await witness.untilShown(`get node ${victim.name} -o jsonpath={.spec.taints}`, /trivet\/out/);
-      t.match(await witness.trivet("status"), /Moved: .*default\/hook-/);
+      t.match(await witness.trivet("status"), /Evicted: .*default\/hook-/);
     });
 
   await t.test("the move of the controllers was logged", async (t) => {

@@ -216,7 +216,7 @@ t.test("assessKubernetes() says which pods wait for which box", async (t) => {
     t.strictSame(parseBoxState(announced), NOTHING_RUNS);
 });
 
-t.test("assessKubernetes() lists moved pods by name, whichever deletion finished first", async (t) => {
+t.test("assessKubernetes() lists evicted pods by name, whichever deletion finished first", async (t) => {
   const moved = ["web", "api"].map((name) => ({ namespace: "default", name, uid: name }));
   const mark = { id: 1, reason: "it is off", isSilent: true, pods: { moved, waiting: [] } };
   const { report } = assessKubernetes(
@@ -226,7 +226,7 @@ t.test("assessKubernetes() lists moved pods by name, whichever deletion finished
     { nodeId: B, addons: [], problems: [], waiting: [] },
     { outageOf: () => ({ mark, waitMs: 0, ageMs: 0 }) },
   );
-  t.equal(report.boxes[0]?.out, "it is off. Moved: default/api, default/web.");
+  t.equal(report.boxes[0]?.out, "it is off. Evicted: default/api, default/web.");
 });
 
 t.test("AddressChoice prefers the network of the other boxes, and waits out a pulled cable", async (t) => {

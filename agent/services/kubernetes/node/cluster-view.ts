@@ -157,18 +157,19 @@ function findAddonProblem(addon: string, boxes: readonly BoxReport[]): readonly 
     : [];
 }
 
+/** An evicted pod has not moved yet. Its replacement may wait for a volume, or for room on another box. */
 function describeMoves({ mark, waitMs }: Outage): string {
   // Both steps of a move may have deleted the same pod.
   const deleted = [...(mark.pods?.moved ?? []), ...(mark.taken ?? [])];
-  const moved = [...new Map(deleted.map((pod) => [pod.uid, pod])).values()];
+  const evicted = [...new Map(deleted.map((pod) => [pod.uid, pod])).values()];
   const waiting = mark.taken ? [] : (mark.pods?.waiting ?? []);
   const formatPods = (pods: readonly PodId[]): string =>
     pods.map(formatPodName).sort().slice(0, PODS_SHOWN).join(", ") +
     (pods.length > PODS_SHOWN ? ` and ${pods.length - PODS_SHOWN} more` : "");
   return [
-    moved.length > 0 ? ` Moved: ${formatPods(moved)}.` : "",
+    evicted.length > 0 ? ` Evicted: ${formatPods(evicted)}.` : "",
     waiting.length > 0
-      ? ` Moving in ${Math.ceil(waitMs / 1_000)} s, after fencing: ${formatPods(waiting)}.`
+      ? ` Evicting in ${Math.ceil(waitMs / 1_000)} s, after fencing: ${formatPods(waiting)}.`
       : "",
   ].join("");
 }

@@ -284,7 +284,7 @@ async function reportMove(move: Move, moved: readonly PodId[], waiting: readonly
     });
   const write = (pod: PodId, reason: string, fate: string): Promise<void> =>
     writeEvent(move, { kind: "Pod", ...pod }, reason, `${explain(move)} This pod ${fate}.`);
-  for (const pod of moved) await write(pod, "Moved", "was deleted so that it can be replaced");
+  for (const pod of moved) await write(pod, "Evicted", "was deleted so that it can be replaced");
   for (const pod of waiting) await write(pod, "WaitingForFence", "will be replaced once the box is fenced");
 }
 
