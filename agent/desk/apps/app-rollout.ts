@@ -87,7 +87,9 @@ export async function rollOutApp(prepared: Session, change: AppChange): Promise<
   return reconnecting(async (onConnected) => {
     await using session = await Session.connect(prepared.access);
     onConnected();
-    const subject = new AppSubject(await session.open(change.app), change);
+    const app = await session.open(change.app);
+    await app.followDocument();
+    const subject = new AppSubject(app, change);
     const { isUndone, sites: all } = await run.run(subject);
     const outcome = { isUndone, sites: all.filter(({ site }) => change.sites?.includes(site) ?? true) };
     const { cause } = subject;
@@ -105,6 +107,8 @@ export async function rollOutApp(prepared: Session, change: AppChange): Promise<
 class AppSubject implements Subject {
   /** The first failure. It is kept, because the site stops reporting it after the undo. */
   cause: { readonly site: string; readonly reason: string; readonly evidence: string | null } | null = null;
+  /** A team knows the sites only from the broker, which may have just restarted without its messages. */
+  mayLackSites = false;
   readonly #app: PublishedApp;
   readonly #change: AppChange;
   readonly #digests = new Map<RolloutStep, string>();
@@ -141,6 +145,7 @@ class AppSubject implements Subject {
       });
       return [site, { hasAnswered: isOnline, seen: report?.seen, standing: () => standing, progress }];
     });
+    this.mayLackSites = views.length === 0 && this.#app.session.publisher.app !== null;
     return new Map(views);
   }
 

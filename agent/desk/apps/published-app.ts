@@ -7,6 +7,7 @@ import {
   digestOf,
   NOT_INSTALLED,
   openAppDocument,
+  parseAppDocument,
 } from "../../protocol/apps/app-document.ts";
 import { type AppReport, openAppReport } from "../../protocol/apps/app-report.ts";
 import type { CatalogEntry } from "../../protocol/apps/catalog.ts";
@@ -18,6 +19,7 @@ import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";
 import { FLEET_FILE } from "../../server/fleet/fleet-file.ts";
 import { Copy } from "../../server/fleet/published.ts";
 import type { Repository } from "../fleet/registry.ts";
+import { SUPERSEDED } from "../fleet/rollout/rollout-run.ts";
 import { nextVersion } from "../fleet/signers.ts";
 import type { Publisher } from "./publisher.ts";
 
@@ -59,6 +61,8 @@ export class PublishedApp {
   readonly copy: Copy<AppDocument>;
   readonly #sites = new Map<string, { isOnline: boolean; signed: Buffer | null; report: AppReport | null }>();
   #following: Promise<void> | null = null;
+  /** The last valid document that `followDocument` has received, which is the one that the broker retains. */
+  #received: Buffer | null = null;
 
   constructor({ session, name, entry, sealingKey, repository }: PublishedAppOptions) {
     const { fleet } = session.publisher.fleet;
@@ -73,6 +77,7 @@ export class PublishedApp {
       open: (bytes) =>
         openAppDocument(bytes, { fleet, app: name, entry, artifactKeys: session.artifactKeys }, 0),
       versionOf: ({ version }) => version,
+      keepsFirst: true,
     });
   }
 
@@ -111,20 +116,38 @@ export class PublishedApp {
       (annotations) => annotations[DOCUMENT_ANNOTATION],
       (error: unknown) => printNote(`Warning: ${messageOf(error)}`),
     );
-    if (typeof spare === "string") this.copy.update(Buffer.from(spare));
     const retained = await broker.retainedOn(this.copy.topic);
-    const newest = this.copy.update(retained);
+    this.copy.update(retained);
+    const newest = this.copy.update(typeof spare === "string" ? Buffer.from(spare) : null);
     if (newest && !retained?.equals(newest.bytes)) await broker.retain(this.copy, newest.bytes);
     return this;
   }
 
   /** Keeps `document` up to date until the connection ends. */
   followDocument(): Promise<void> {
-    return this.session.broker.follow([this.copy.topic], (_topic, payload) => this.copy.update(payload));
+    return this.session.broker.follow([this.copy.topic], (_topic, payload) => {
+      this.copy.update(payload);
+      this.#received = this.copy.open(payload)?.bytes ?? this.#received;
+    });
   }
 
+  /**
+   * Rejects with `conflict` if another desk's document has won, and as `FleetBroker.retain` does. MQTT has no compare-and-swap, but desks
+   * that follow the document see the same order as the sites. So all agree on the winner, and either desk puts that back on the broker.
+   */
   async publish(document: Buffer): Promise<void> {
-    await this.session.broker.retain(this.copy, document);
+    const { broker } = this.session;
+    const isOverwritten = () => this.#received !== null && !this.copy.newest?.bytes.equals(this.#received);
+    const hasLost = () => {
+      const { newest } = this.copy;
+      const isRival = newest !== null && !newest.bytes.equals(document);
+      return isRival && newest.content.version >= parseAppDocument(document).version;
+    };
+    await broker.retain(this.copy, document).catch((error: unknown) => {
+      if (!isOverwritten() && !hasLost()) throw error;
+    });
+    if (isOverwritten()) await broker.retain(this.copy, this.copy.newest?.bytes ?? document);
+    if (hasLost()) throw new TrivetError("conflict", SUPERSEDED);
     // A rollout must be able to undo a release while the registry is down.
     await this.repository
       .push(DOCUMENT_TAG, [], { [DOCUMENT_ANNOTATION]: document.toString() })

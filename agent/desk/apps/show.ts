@@ -219,7 +219,9 @@ async function rateSites(app: PublishedApp) {
     const isBehind =
       report !== null && ((report.seen ?? 0) < app.document.version || app.isRefusedBy(report));
     const isTroubled = report?.state === "failed" || report?.state === "unhealthy";
-    const state: (typeof STATES)[number] = isBehind && !isTroubled ? "behind" : (report?.state ?? "unknown");
+    // All of an offline site's boxes may be dead.
+    const known = !isOnline && report?.state === "ready" ? undefined : report?.state;
+    const state: (typeof STATES)[number] = isBehind && !isTroubled ? "behind" : (known ?? "unknown");
     const reason = report?.reason ?? (isBehind ? refusal?.reason : undefined);
     return {
       site,

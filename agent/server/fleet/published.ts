@@ -26,6 +26,8 @@ interface CopyOptions<Content> {
   /** Returns null, or throws a `TrivetError`, unless the message belongs on this topic and is signed with the current key. */
   open(bytes: Buffer): Content | null;
   versionOf(content: Content): number;
+  /** Of two messages with one version, keep the first, as a site does. That suits a caller that sees them in the broker's order. */
+  readonly keepsFirst?: boolean;
 }
 
 /** The newest message of one retained topic, as far as the file in `published/` and the broker have shown. */
@@ -56,14 +58,15 @@ export class Copy<Content> {
 
   /**
    * Takes in the file, which another command may have written, and the broker's message. Returns the newest. If two desks have used the
-   * same version, the broker's message wins, because the sites get that one.
+   * same version, the broker's message wins, because the sites get that one. But see `keepsFirst`.
    */
   update(received: Buffer | null): Signed<Content> | null {
-    const { versionOf } = this.#options;
+    const { versionOf, keepsFirst } = this.#options;
     for (const bytes of [this.readFile(), received]) {
       const found = bytes && this.open(bytes);
-      if (found && (this.#newest === null || versionOf(found.content) >= versionOf(this.#newest.content)))
-        this.#newest = found;
+      if (!found) continue;
+      const lead = this.#newest ? versionOf(found.content) - versionOf(this.#newest.content) : 1;
+      if (lead > 0 || (lead === 0 && !keepsFirst)) this.#newest = found;
     }
     return this.#newest;
   }

@@ -1,11 +1,17 @@
 import { spawn } from "node:child_process";
-import { generateKeyPairSync } from "node:crypto";
+import { createPrivateKey, generateKeyPairSync } from "node:crypto";
 import { once } from "node:events";
 import { readFile, writeFile } from "node:fs/promises";
+import { connect, createServer } from "node:net";
 import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import { type Test, t } from "tap";
-import { parseAppDocument, targetOf } from "../../../agent/protocol/apps/app-document.ts";
+import {
+  NOT_INSTALLED,
+  parseAppDocument,
+  signAppDocument,
+  targetOf,
+} from "../../../agent/protocol/apps/app-document.ts";
 import { type PlainAppReport, signAppReport } from "../../../agent/protocol/apps/app-report.ts";
 import { fleetTopics } from "../../../agent/protocol/link/topics.ts";
 import { hashDocument } from "../../../agent/protocol/reports/report-format.ts";
@@ -40,15 +46,42 @@ async function addRegistry(t: Test, cwd: string, port: number): Promise<void> {
   );
 }
 
-t.test("a site's refusal undoes that deploy, but not the next one", async (t) => {
-  const [port = 0, registryPort = 0] = await freePorts(2);
+/** Passes the desks' packets on to the broker. Once `count` is set, it holds that many documents back, and lets them go together. */
+async function startGate(t: Test, port: number, brokerPort: number) {
+  const gate = { url: `mqtt://127.0.0.1:${port}`, count: 0 };
+  const isFull = Promise.withResolvers<void>();
+  const server = createServer(async (desk) => {
+    const broker = connect(brokerPort, "127.0.0.1").on("error", () => desk.destroy());
+    broker.pipe(desk);
+    try {
+      for await (const chunk of desk) {
+        if (gate.count > 0 && chunk.includes('"latest"')) {
+          if (--gate.count === 0) isFull.resolve();
+          await isFull.promise;
+        }
+        broker.write(chunk);
+      }
+    } catch {
+      // The desk has exited.
+    }
+    broker.end();
+  });
+  await once(server.listen(port, "127.0.0.1"), "listening");
+  t.teardown(() => server.close());
+  return gate;
+}
+
+/** A fleet with one site, which the test plays. */
+async function startFleet(t: Test) {
+  const [port = 0, gatePort = 0, registryPort = 0] = await freePorts(3);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
-  const { cwd, fleet, identity, run } = await scriptedFleet(t, mosquitto.url, 1, () => ({}));
+  const gate = await startGate(t, gatePort, port);
+  const { cwd, fleet, identity, run } = await scriptedFleet(t, gate.url, 1, () => ({}));
   await addRegistry(t, cwd, registryPort);
-  const writeApp = (vat: string) =>
+  const writeApp = (vat: string, file = "till.yaml") =>
     writeFile(
-      join(cwd, "till.yaml"),
+      join(cwd, file),
       JSON.stringify({ apiVersion: "v1", kind: "ConfigMap", metadata: { name: "till" }, data: { vat } }),
     );
 
@@ -71,10 +104,17 @@ t.test("a site's refusal undoes that deploy, but not the next one", async (t) =>
     const wanted = targetOf(document, SITE).release?.number ?? null;
     report({ seen: document.version, wanted, running: wanted, state: wanted ? "ready" : "absent" });
   };
-  let onDocument = refuse;
-  client.on("message", (_, payload) => onDocument(payload));
+  const site = { onDocument: accept, accept, refuse };
+  client.on("message", (_, payload) => site.onDocument(payload));
   await client.subscribeAsync(`${topics.app}till`);
+  return { cwd, fleet, run, gate, client, topics, site, writeApp };
+}
 
+t.jobs = 2;
+
+t.test("a site's refusal undoes that deploy, but not the next one", async (t) => {
+  const { cwd, run, site, writeApp } = await startFleet(t);
+  site.onDocument = site.refuse;
   await writeApp("19");
   t.match(await run(...DEPLOY), {
     code: 1,
@@ -84,7 +124,7 @@ t.test("a site's refusal undoes that deploy, but not the next one", async (t) =>
 
   // The site holds its answer back until the command has judged the report that still has the refusal.
   const held = Promise.withResolvers<Buffer>();
-  onDocument = held.resolve;
+  site.onDocument = held.resolve;
   await writeApp("7");
   const deploy = startTrivet(DEPLOY, { cwd, timeoutMs: 2 * DEADLINE_MS });
   t.teardown(() => deploy.kill("SIGKILL"));
@@ -95,8 +135,46 @@ t.test("a site's refusal undoes that deploy, but not the next one", async (t) =>
   });
   const verdict = await until("the site is judged", DEADLINE_MS, async () => /0 good, .*\n/.exec(stderr));
   t.match(verdict[0], /1 applying/);
-  onDocument = accept;
-  accept(await held.promise);
+  site.onDocument = site.accept;
+  site.accept(await held.promise);
   const [code] = await closed;
   t.equal(code, 0, "the second deploy succeeds", { stderr });
+});
+
+t.test("of two deploys with the same version, one wins and the other says so", async (t) => {
+  const { cwd, fleet, run, gate, client, topics, site, writeApp } = await startFleet(t);
+  await writeApp("19");
+  t.equal((await run(...DEPLOY)).code, 0);
+  // A site keeps the first document of each version.
+  let kept: Buffer | undefined;
+  let last: Buffer | undefined;
+  site.onDocument = (bytes) => {
+    last = bytes;
+    if (kept === undefined || parseAppDocument(bytes).version > parseAppDocument(kept).version) kept = bytes;
+    if (bytes.equals(kept)) site.accept(bytes);
+    else site.refuse(bytes);
+  };
+  // After a version in the future, both desks count on from the same number.
+  const version = Math.floor(Date.now() / 1_000) + 3_600;
+  const ahead = { fleet, app: "till", version, latest: null, all: NOT_INSTALLED, sites: {} };
+  const key = createPrivateKey(await readFile(join(cwd, "secrets/artifact.key")));
+  await client.publishAsync(`${topics.app}till`, signAppDocument(ahead, key), { retain: true, qos: 1 });
+
+  const files = ["one.yaml", "other.yaml"];
+  for (const file of files) await writeApp(file, file);
+  gate.count = files.length;
+  const results = await Promise.all(files.map((file) => run(...DEPLOY.with(2, file), "--name", "till")));
+  t.strictSame(results.map(({ code }) => code).sort(), [0, 1], "exit codes", { results });
+  const winner = results.findIndex(({ code }) => code === 0);
+  t.match(results[1 - winner]?.stderr, /another document was published/);
+  t.strictSame(last, kept, "the broker retains what the site has");
+  t.match((await run("app", "history", "till")).stdout, new RegExp(`deployed .*${files[winner]}`));
+});
+
+t.test("a site that is offline does not count as ready", async (t) => {
+  const { run, client, topics, writeApp } = await startFleet(t);
+  await writeApp("19");
+  t.equal((await run(...DEPLOY)).code, 0);
+  await client.publishAsync(topics.online, "offline", { retain: true, qos: 1 });
+  t.match((await run("app", "status", "till")).stdout, /: 1 unknown\..*^0001 +unknown \(offline\) +1$/ms);
 });

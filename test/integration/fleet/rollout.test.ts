@@ -460,6 +460,20 @@ t.test("trivet rollout run", async (t) => {
       t.match(await run("rollout", "undo"), { code: 0, stdout: /on the broker: 1 good/ });
     });
 
+  void t.test("does not soak a step that adds no site", async (t) => {
+    const { run, prepare } = await start(t, 1, () => ({}));
+    await prepare("--pilots", "0001", "--steps", "10,50");
+    const { code, stderr } = await run(...ROLLOUT, "--soak", "1s");
+    t.equal(code, 0);
+    t.strictSame(stderr.match(/^.*(?=: adds no site)/gm), ["10 %", "50 %", "all sites"]);
+  });
+
+  void t.test("does not wait for a soak time if no step has a site to watch", async (t) => {
+    const { run, prepare } = await start(t, 1, () => ({}));
+    await prepare("--steps", "1,100");
+    t.match(await run(...ROLLOUT, "--soak", "1h", "--skip", "0001"), { stdout: /finished.*1 skipped/ });
+  });
+
   void t.test("undo fails if a site refuses it, and leaves a later document alone", async (t) => {
     const versions: number[] = [];
     const { run, prepare, documents } = await start(t, 1, (_, document) =>

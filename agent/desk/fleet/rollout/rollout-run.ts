@@ -27,7 +27,7 @@ const SOAK_SHARE = 0.8;
 /** The rollout stops if installing software takes this long. `--deadline` does not apply, because sites wait for their update windows. */
 const SOFTWARE_MS = 3 * 86_400_000;
 const UNDO_WAIT_MS = 30_000;
-const SUPERSEDED =
+export const SUPERSEDED =
   "Rollout stopped: another document was published after this rollout was prepared. That document was not overwritten.";
 
 /** How long a rollout waits for the sites, and how many of them may fail. */
@@ -177,10 +177,15 @@ export class RolloutRun {
       const done = sitesAt(added, "good", "incomplete");
       const pending = sitesAt(added, "applying", "updating", "waiting", "silent");
       const hasSpread = done.length >= SOAK_SHARE * (done.length + pending.length);
-      if (hasSpread && !isUntried) soakEndMs = Math.min(soakEndMs, nowMs + soakMs);
+      const addsNone = sitesAt(added, "skipped").length === added.length && !subject.mayLackSites;
+      const stepSoakMs = addsNone ? 0 : soakMs;
+      if (hasSpread && !isUntried) soakEndMs = Math.min(soakEndMs, nowMs + stepSoakMs);
       Object.assign(shown, { line, soakEndMs });
       const isHeld = isUntried || !hasSpread || sitesAt(sites, "applying", "updating", "silent").length > 0;
-      if (!isHeld && nowMs >= soakEndMs) return sites;
+      if (!isHeld && nowMs >= soakEndMs) {
+        if (stepSoakMs < soakMs) log(`${step.label}: adds no site, so it needs no soak time`);
+        return sites;
+      }
       const slow = sitesAt(sites, "updating", "waiting");
       if (isHeld && slow.length > 0 && nowMs - beganMs >= SOFTWARE_MS + soakMs)
         throw stalled(`${describeSites(slow)} did not finish updating within ${describeTime(SOFTWARE_MS)}`);

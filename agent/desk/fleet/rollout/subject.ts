@@ -22,6 +22,8 @@ export interface Subject {
   readonly copy: Copy<{ readonly version: number }>;
   /** What to tell the operator when the rollout is undone. */
   readonly undoNote?: string | undefined;
+  /** True if a step that has no site in the last poll may still reach some. */
+  readonly mayLackSites?: boolean;
   publish(document: Buffer): Promise<void>;
   /** `timeoutMs` is how long the slowest site may take to respond. */
   poll(timeoutMs: number): Promise<ReadonlyMap<string, SiteView>>;
