@@ -111,7 +111,8 @@ class FenceBox {
     this.number = number;
     const clock = () =>
       new SimClock(site.world, { rate: site.random.pick(RATES), offsetMs: 1e6 * site.random.float() });
-    [this.#kernel, this.#agentClock] = [clock(), clock()];
+    this.#kernel = clock();
+    this.#agentClock = clock();
   }
 
   get isCut(): boolean {
@@ -145,8 +146,12 @@ class FenceBox {
   }
 
   cutPower(): void {
-    [this.isOn, this.#hasKubelet] = [false, false];
-    [this.#running, this.#offered, this.#inForce, this.#cache] = [null, null, null, null];
+    this.isOn = false;
+    this.#hasKubelet = false;
+    this.#running = null;
+    this.#offered = null;
+    this.#inForce = null;
+    this.#cache = null;
     this.#agents += 1;
   }
 
@@ -189,7 +194,8 @@ class FenceBox {
     const hasLapsed = this.#inForce !== null && this.#uptimeMs >= this.#inForce.endMs;
     if (hasLapsed && (this.#hasKubelet || this.#running !== null)) {
       this.#site.log(`box ${this.number} is fenced`);
-      [this.#hasKubelet, this.#running] = [false, null];
+      this.#hasKubelet = false;
+      this.#running = null;
     } else if (this.#offered !== null && this.#offered.endMs > this.#uptimeMs) this.#inForce = this.#offered;
   }
 

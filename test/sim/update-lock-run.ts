@@ -109,7 +109,9 @@ class UpdatingBox {
   }
 
   cutPower(): void {
-    [this.#isOn, this.#boots, this.#agents] = [false, this.#boots + 1, this.#agents + 1];
+    this.#isOn = false;
+    this.#boots = this.#boots + 1;
+    this.#agents = this.#agents + 1;
   }
 
   strike(): void {

@@ -187,7 +187,8 @@ export class PublishedApp {
     for (const [site, known] of this.#sites) {
       if (known.signed === null) continue;
       const key = app === null ? parseTrustedKey(fleet.sites[site]?.key ?? "", FLEET_FILE) : this.sealingKey;
-      [known.report, known.signed] = [openAppReport(known.signed, key, site, this.name), null];
+      known.report = openAppReport(known.signed, key, site, this.name);
+      known.signed = null;
     }
     return this.#sites;
   }

@@ -10,7 +10,9 @@ export async function* splitLines(chunks: AsyncIterable<Buffer>, bytesMax: numbe
   for await (let chunk of chunks) {
     for (let end = chunk.indexOf("\n"); end >= 0; end = chunk.indexOf("\n")) {
       yield Buffer.concat([...pieces, chunk.subarray(0, end)]).toString();
-      [pieces, bytes, chunk] = [[], 0, chunk.subarray(end + 1)];
+      pieces = [];
+      bytes = 0;
+      chunk = chunk.subarray(end + 1);
     }
     pieces.push(chunk);
     bytes += chunk.length;

@@ -73,7 +73,9 @@ export class ReliableStream extends Duplex {
     super();
     const { scope, send } = options;
     this.#options = options;
-    [this.#resend, this.#keepalive, this.#silence] = [scope.timeout(), scope.timeout(), scope.timeout()];
+    this.#resend = scope.timeout();
+    this.#keepalive = scope.timeout();
+    this.#silence = scope.timeout();
     this.#expectMessage();
     scope.defer(() => {
       if (this.#isPeerClosed) this.push(null);

@@ -127,7 +127,10 @@ async function* readPackets(client: Socket): AsyncGenerator<Packet> {
       // The parser throws, because nobody listens for its errors.
       reader.parse(bytes.subarray(0, taken));
       bytes = bytes.subarray(taken);
-      if (isFirst && packets.length > 0) [guard, isFirst] = [new FrameGuard(PACKET_BYTES_MAX), false];
+      if (isFirst && packets.length > 0) {
+        guard = new FrameGuard(PACKET_BYTES_MAX);
+        isFirst = false;
+      }
       yield* packets.splice(0);
     }
   }

@@ -178,7 +178,8 @@ export class Group extends Outlet {
       since,
     );
     if (error !== null) throw error;
-    [this.#session, this.#subscriber] = [session, subscriber];
+    this.#session = session;
+    this.#subscriber = subscriber;
     this.#store([...this.#seats.values()]);
   }
 

@@ -176,7 +176,8 @@ export class PacketParser {
       "unsupportedVersion",
       "Use MQTT 3.1.1 or 5.",
     );
-    [this.version, this.#isBridge] = [version, level !== version];
+    this.version = version;
+    this.#isBridge = level !== version;
     const flags = fields.uint8();
     const keepAliveS = fields.uint16();
     const properties = this.#properties(fields, OF_CONNECT);

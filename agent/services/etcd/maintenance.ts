@@ -116,7 +116,8 @@ async function hashKeys(
     const page = await kv.read({ kind: "kv-hash", at, from, hash }, local);
     invariant(page.kind === "kv-hash", "the response has the kind of the request");
     if (page.next === null) return withHeader(page.revision, HASH_RESPONSE.encode({ ...page, at }));
-    [from, hash] = [page.next, page.hash];
+    from = page.next;
+    hash = page.hash;
   }
 }
 

@@ -92,7 +92,8 @@ export class SiteLogs {
       const lines = batch.lines.filter((line) => !events.has(eventKeyOf(line) ?? ""));
       if (lines.length + batch.missing.length === 0 && clock.nowMs() < sentMs + HEARTBEAT_MS) continue;
       // Another box may deliver the same events in the next round.
-      [events, sentMs] = [new Set(batch.lines.flatMap((line) => eventKeyOf(line) ?? [])), clock.nowMs()];
+      events = new Set(batch.lines.flatMap((line) => eventKeyOf(line) ?? []));
+      sentMs = clock.nowMs();
       yield { ...batch, lines };
     }
   }

@@ -59,7 +59,8 @@ export class Staging {
     const isNew = kept.join() !== this.#kept?.join() || needed.some((wanted) => !this.jobOf(wanted));
     const jobs = needed.map((wanted) => this.jobOf(wanted) ?? { wanted, cancel: new AbortController() });
     for (const job of this.#jobs) if (!jobs.includes(job)) job.cancel.abort();
-    [this.#jobs, this.#kept] = [jobs, kept];
+    this.#jobs = jobs;
+    this.#kept = kept;
     if (isNew) this.#task.wake();
   }
 

@@ -165,7 +165,8 @@ export class Updater {
     const { settings, status } = this.#options;
     if (this.#channelUrl !== settings.updateChannel) this.#channelPolls.wake();
     const before = this.#successions.join();
-    [this.#fleet, this.#channelUrl] = [fleet, settings.updateChannel];
+    this.#fleet = fleet;
+    this.#channelUrl = settings.updateChannel;
     // The installer must stop trusting a replaced key now, and not only at the next update.
     if (before !== this.#successions.join()) this.#installerPolls.wake();
     this.#goal = null;
@@ -189,7 +190,8 @@ export class Updater {
       act();
     } catch (error) {
       this.problems = [changeProblem("an-update-is-stuck", "software", messageOf(error))];
-      [this.#plan, this.#restartPlan] = [null, null];
+      this.#plan = null;
+      this.#restartPlan = null;
       this.presence = { ...NO_UPDATES, problems: this.problems };
     }
   }
@@ -214,7 +216,8 @@ export class Updater {
       attempt: settings.restartAttempt,
       obstacle: this.#restartLocker.postponement ?? this.#restartObstacle(status),
     });
-    [this.#plan, this.#restartPlan] = [plan, restart];
+    this.#plan = plan;
+    this.#restartPlan = restart;
     // Stage nothing until the first poll of the installer has ended, because until then it is unknown what is already installed.
     if (installer !== undefined) this.#staging.want(plan.needed, plan.kept);
     // `isUpdating` keeps the vote off the box that holds the lock. This applies to a sole voter, and also to the standby in a two-box site.

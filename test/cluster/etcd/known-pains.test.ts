@@ -182,7 +182,8 @@ t.test("known problems of other stores under Kubernetes", async (t) => {
       for (let { key } = below("large"), more = true; more;) {
         const page = await reader.range({ ...below("large"), key, limit: 10_000 });
         pages.push(keysOf(page));
-        [key, more] = [Buffer.from(`${keysOf(page).at(-1)}\0`), page.more];
+        key = Buffer.from(`${keysOf(page).at(-1)}\0`);
+        more = page.more;
       }
       t.ok(pages.length > 1);
       t.strictSame(pages.flat(), all);

@@ -14,7 +14,8 @@ export class DryRunWatch {
     let left = count;
     for (const batch of batches) {
       this.#tested.set(idOf(batch), { after, passed: Math.max(0, left) });
-      [after, left] = [idOf(batch), left - batch.writes.length];
+      after = idOf(batch);
+      left = left - batch.writes.length;
     }
   }
 

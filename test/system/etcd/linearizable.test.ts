@@ -49,7 +49,8 @@ t.test("clients and watchers on all nodes see one history while leaders are kill
   let isAsking = true;
   let isWatching = true;
   t.teardown(() => {
-    [isAsking, isWatching] = [false, false];
+    isAsking = false;
+    isWatching = false;
   });
 
   async function ask(agent: AgentProcess): Promise<void> {

@@ -15,7 +15,8 @@ class Card {
   readonly #path: string;
 
   constructor({ directory }: Box) {
-    [this.#image, this.#path] = [join(directory, "card"), join(directory, "lib")];
+    this.#image = join(directory, "card");
+    this.#path = join(directory, "lib");
     execFileSync("mkfs.ext4", ["-q", "-e", "remount-ro", "-d", this.#path, this.#image, "2G"]);
     this.#mount();
   }

@@ -61,7 +61,10 @@ export class WalkWorld {
   calm(): void {
     this.isFaultPhase = false;
     this.heal();
-    [this.#loss, this.#doubling, this.#delayMsMax, this.#writeMsMax] = [0, 0, 2, 2];
+    this.#loss = 0;
+    this.#doubling = 0;
+    this.#delayMsMax = 2;
+    this.#writeMsMax = 2;
     for (const id of this.#diskFreeMs.keys()) this.#diskFreeMs.set(id, this.nowMs);
     this.#pausedToMs.clear();
     for (const member of this.members.values()) if (!member.isUp) this.start(member);

@@ -68,7 +68,10 @@ function recover(world: WalkWorld, faults: FaultInjector): number {
     if (world.nowMs >= retryMs && safety.committed.length < proposed) {
       // The entry of a deposed leader may never commit, so retry with the next leader.
       const index = faults.propose();
-      if (index !== null) [proposed, retryMs] = [index, world.nowMs + TIMING.electionMs];
+      if (index !== null) {
+        proposed = index;
+        retryMs = world.nowMs + TIMING.electionMs;
+      }
     }
     const { configuration } = safety;
     return (

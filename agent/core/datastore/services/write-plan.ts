@@ -170,7 +170,9 @@ function relaxForeignKeys(
       additions.set(start + region.to, "PRAGMA foreign_keys=ON");
       if (region.hasDrop) hint = HINT_AT_DROP;
     }
-    [start, areOn, isExplicit] = [end + 1, found?.isOn === true, true];
+    start = end + 1;
+    areOn = found?.isOn === true;
+    isExplicit = true;
   }
   if (additions.size === 0) return { statements: given, checks: givenChecks, added: [], hint };
   const statements: SqlStatement[] = [];
@@ -219,9 +221,15 @@ function findRelaxed(
     }
     if (verb !== "ALTER" || tokens.text(tokens.length - 3).toUpperCase() !== "RENAME") continue;
     if (cascades(tokens.text(tokens.length - 4).toLowerCase())) renamed.add(name);
-    if (dropped.has(name)) [from, to] = [Math.min(from, dropped.get(name) ?? nth), nth + 1];
+    if (dropped.has(name)) {
+      from = Math.min(from, dropped.get(name) ?? nth);
+      to = nth + 1;
+    }
   }
-  if (to < 0 && isAtomic && isDump(statements, checks)) [from, to] = [0, statements.length];
+  if (to < 0 && isAtomic && isDump(statements, checks)) {
+    from = 0;
+    to = statements.length;
+  }
   if (from <= lastDrop) to = Math.max(to, lastDrop + 1);
   return to < 0 ? null : { from, to, hasDrop: lastDrop >= 0 };
 }

@@ -34,7 +34,10 @@ export class DraftRunner {
 
   /** See `WorkerMethods.runDraft`. If the step has `earlier`, no draft may be open. If this throws, the databases must be reopened. */
   run(app: AppFile, { id, stamp, earlier, statements, limit }: DraftStep): DraftResults | null {
-    if (earlier !== undefined) [this.#id, this.#logged] = [id, [...earlier]];
+    if (earlier !== undefined) {
+      this.#id = id;
+      this.#logged = [...earlier];
+    }
     if (id !== this.#id) return null;
     const mustReplay = this.#open === null;
     const startMs = performance.now();

@@ -237,7 +237,8 @@ export class StreamTable {
         const size = Number(row.readColumn(1));
         if (!isDue(id)) return false;
         if (id > this.#sent) unsentBytes -= size;
-        [freed, last] = [freed + size, id];
+        freed = freed + size;
+        last = id;
         return freed < trimmedMax;
       },
     );

@@ -98,7 +98,8 @@ export class TableScans {
       this.#file.read(selectRows(shape, depth), scan.cursor.slice(0, 2 * depth), (row) => {
         const payload = Buffer.from(hexInvalidText(row.readColumn(0) as Uint8Array));
         (isCheck ? check : append)(payload.toString());
-        [rows, bytes] = [rows + 1, bytes + payload.length];
+        rows = rows + 1;
+        bytes = bytes + payload.length;
         cursor = Array.from({ length: row.columnCount - 1 }, (_, nth) => row.readColumn(nth + 1));
         return bytes < SCAN_BYTES;
       });

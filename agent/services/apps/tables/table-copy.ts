@@ -102,7 +102,8 @@ export class TableCopy {
       const { from, previous } = await readPatchHeader(bytes);
       steps.unshift({ sha256: patch.sha256, bytes, to });
       if (from === this.#state || this.#linesDone(patch.sha256) > 0) return steps;
-      [patch, to] = [previous, from];
+      patch = previous;
+      to = from;
     }
     return [];
   }
@@ -119,7 +120,8 @@ export class TableCopy {
       length += line.length + 1;
       if (length < BATCH_LENGTH) continue;
       await this.#write(`${sha256} ${nth}`, this.#change(list, batch));
-      [batch, length] = [[], 0];
+      batch = [];
+      length = 0;
     }
     const count = internal(`SELECT count(*) FROM ${this.name}`);
     const [[rows] = []] = await this.#write(`${sha256} ${nth}`, [...this.#change(list, batch), count]);

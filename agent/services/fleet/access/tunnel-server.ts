@@ -309,7 +309,10 @@ export class TunnelServer {
     logger.log("audit", "Audit: tunnel opened.", { ...fields });
     scope.defer(() => logger.log("audit", "Audit: tunnel ended.", { ...fields, reason }));
     scope.every(CHECK_MS, () => {
-      if (stream.segmentCount !== count) [count, movedMs] = [stream.segmentCount, clock.nowMs()];
+      if (stream.segmentCount !== count) {
+        count = stream.segmentCount;
+        movedMs = clock.nowMs();
+      }
       try {
         if (clock.nowMs() - movedMs >= IDLE_MS) throw new Error("idle");
         if (authorize() !== fields.role) throw new Error("the role has changed");

@@ -236,7 +236,8 @@ export class DataSender {
       // The rest of a partial transaction may be on other topics. The collector must still learn that it has ended.
       if (sent.isPartial) this.#dueMs = 0;
       if (confirmed === null) foreign = foreignOf(receipt.positions, timelines);
-      [batch, confirmed] = [sent, sent.last];
+      batch = sent;
+      confirmed = sent.last;
     }
     const losses = batch.messages.flatMap(({ loss }) => loss ?? []);
     const count = losses.reduce((sum, loss) => sum + loss.count, 0);

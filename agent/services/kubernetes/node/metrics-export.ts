@@ -93,7 +93,8 @@ export class MetricsExport {
   }
 
   #stop(): void {
-    [this.#progress, this.isRunning] = [null, false];
+    this.#progress = null;
+    this.isRunning = false;
     this.#server.close().closeAllConnections();
   }
 
