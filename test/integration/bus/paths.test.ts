@@ -94,6 +94,19 @@ t.test("PathHealth", async (t) => {
     },
   );
 
+  await t.test("a path is not proven by a confirmation from before another path fell silent", async (t) => {
+    const health = new PathHealth(LIMITS);
+    health.sent(B, 2, 0);
+    health.confirmed(B, [2], 10);
+    health.sent(B, 1, 20);
+    t.equal(health.state(B, 1, 500), "silent");
+    t.equal(health.state(B, 2, 500), "untried", "the same fault may have hit it");
+    health.sent(B, 2, 500);
+    health.confirmed(B, [2], 510);
+    health.sent(B, 1, 1_000);
+    t.equal(health.state(B, 2, 1_000), "proven", "a retry of the silent path does not undo a later proof");
+  });
+
   await t.test("forgetPath() and forgetNode() reset the state", async (t) => {
     const health = new PathHealth(LIMITS);
     for (const path of [1, 2]) health.sent(B, path, 0);

@@ -15,7 +15,7 @@ export interface Faults {
   /** A host's incoming packets above this rate are dropped too. */
   readonly arrivingKbPerSecond?: number;
   readonly cuts?: readonly (readonly [from: number, to: number])[];
-  /** Incoming traffic to these TCP ports is refused (as if nothing listened there) or dropped. */
+  /** Traffic to these TCP ports is refused, as if nothing listened there, or it is lost in both directions. */
   readonly ports?: readonly PortFault[];
   readonly dropsMulticast?: boolean;
 }
@@ -147,11 +147,16 @@ export class VirtualNetwork {
           .filter(([, cutTo]) => cutTo === to)
           .map(([from]) => `iifname ${LINK} ip saddr ${this.#addressOf(from)} drop`);
         const closed = ports.filter(({ host }) => host === to).map(ruleOfPort);
+        const muted = ports
+          .filter(({ how }) => how === "lost")
+          .map(
+            ({ host, port }) => `iifname ${LINK} ip saddr ${this.#addressOf(host)} tcp sport ${port} drop`,
+          );
         const source =
           lossyHost === undefined || lossyHost === to ? "" : `ip saddr ${this.#addressOf(lossyHost)}`;
         const loss = `iifname ${LINK} ${source} numgen random mod 100 < ${lossPercent} drop`;
         const excess = `iifname ${LINK} limit rate over ${arrivingKbPerSecond} kbytes/second drop`;
-        const rules = [...drops, ...closed, ...(lossPercent > 0 ? [loss] : [])];
+        const rules = [...drops, ...closed, ...muted, ...(lossPercent > 0 ? [loss] : [])];
         if (dropsMulticast) rules.push(`iifname ${LINK} ip daddr 224.0.0.0/4 drop`);
         return setRules(namespace, arrivingKbPerSecond === undefined ? rules : [...rules, excess]);
       }),

@@ -58,7 +58,7 @@ export function chooseRoutes(
 }
 
 export type PathState =
-  /** A datagram on this path was confirmed recently. */
+  /** A datagram on this path was confirmed recently, and no other path has fallen silent since. */
   | "proven"
   /** The path has no recent confirmation, but none is overdue. */
   | "untried"
@@ -98,10 +98,14 @@ export class PathHealth {
   }
 
   state(nodeId: string, path: number, nowMs: number): PathState {
-    const record = this.#nodes.get(nodeId)?.get(path);
-    if (record === undefined) return "untried";
+    const paths = this.#nodes.get(nodeId);
+    const record = paths?.get(path);
+    if (paths === undefined || record === undefined) return "untried";
     if (this.#isSilent(record, nowMs))
       return nowMs - record.sentMs >= this.#limits.probeMs ? "due" : "silent";
+    // Whatever has silenced another path since this one was confirmed may have hit both. Relying on this one would double the outage.
+    for (const other of paths.values())
+      if (this.#isSilent(other, nowMs) && record.confirmedMs <= (other.unconfirmedMs ?? 0)) return "untried";
     return nowMs - record.confirmedMs < this.#limits.probeMs ? "proven" : "untried";
   }
 
