@@ -1,5 +1,6 @@
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { once } from "node:events";
+import { existsSync } from "node:fs";
 import { basename } from "node:path";
 import { PassThrough, Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
@@ -24,7 +25,7 @@ export interface ProgramOptions {
   readonly env?: NodeJS.ProcessEnv;
   /** Reads the output, however long that is, so that the result is empty. If it rejects, the program is stopped. */
   readonly consume?: ((output: Readable) => Promise<unknown>) | undefined;
-  /** Asks the program to stop. By default, it is killed at once. */
+  /** Asks the program to stop. The default is SIGTERM. */
   readonly stopSignal?: NodeJS.Signals;
   readonly onStart?: (pid: number) => void;
 }
@@ -65,7 +66,7 @@ export async function runProgram(
   args: readonly string[],
   options: ProgramOptions,
 ): Promise<string> {
-  const { timeoutMs, signal, input = "", consume, stopSignal = "SIGKILL" } = options;
+  const { timeoutMs, signal, input = "", consume, stopSignal = "SIGTERM" } = options;
   signal?.throwIfAborted();
   const child = await start(program, args, options);
   const stopping = new AbortController();
@@ -123,6 +124,8 @@ async function start(
     return child;
   } catch (error) {
     const code = systemErrorCode(error);
+    if (cwd !== undefined && !existsSync(cwd))
+      throw new ProgramError(program, "failed", `its directory ${cwd} does not exist`);
     if (code === "ENOENT") throw new ProgramError(program, "missing", "it is not installed");
     // Node's message may quote an argument.
     throw new ProgramError(program, "failed", `it cannot be started (${code})`);

@@ -32,6 +32,10 @@ t.test("runProgram() says which program has failed and why, without its argument
     kind: "missing",
     message: "trivet-none failed: it is not installed",
   });
+  await t.rejects(runShell("true", { cwd: "/trivet-none" }), {
+    kind: "failed",
+    message: "sh failed: its directory /trivet-none does not exist",
+  });
 });
 
 t.test("runProgram() keeps its deadline although a grandchild holds the output open", async (t) => {
@@ -62,8 +66,8 @@ t.test("runProgram() lets an aborted program clean up, and rejects with the sign
       stop.abort(new Error("enough"));
     }
   };
-  const script = "trap 'echo clean; exit' INT; echo ready; while :; do sleep 0.1; done";
-  await t.rejects(runShell(script, { signal: stop.signal, stopSignal: "SIGINT", consume }), {
+  const script = "trap 'echo clean; exit' TERM; echo ready; while :; do sleep 0.1; done";
+  await t.rejects(runShell(script, { signal: stop.signal, consume }), {
     message: "enough",
   });
   t.equal(printed, "ready\nclean\n");
