@@ -14,9 +14,10 @@ import {
   unauthenticatedResponse,
 } from "../../../agent/core/bus/unauthenticated-request.ts";
 import { TlsClient } from "../../../agent/core/tls/tls-client.ts";
-import { systemClock } from "../../../agent/platform/clock.ts";
+import { type Clock, systemClock } from "../../../agent/platform/clock.ts";
 import { CLUSTER, eventually, meshed, nodeIdOf, openBus, urlOf } from "../../harness/bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../../harness/bus/node-with-certificate.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
 
 const OLD = { number: 1, secret: Buffer.alloc(32, 7) };
 const NEW = { number: 2, secret: Buffer.alloc(32, 8) };
@@ -54,8 +55,12 @@ const isCutOff = (client: MqttClient): Promise<void> => eventually("it is cut of
 t.test("a client without a cluster certificate", async (t) => {
   const one = nodeWithCertificate(OLD.secret);
   const two = nodeWithCertificate(OLD.secret);
-  const limits = { brokerGuestsMax: 3, brokerGuestMs: 1_000 };
-  const a = await openBus("a", { ...one, limits });
+  // A guest's time runs out only when a test says so.
+  const limits = { brokerGuestsMax: 3, brokerGuestMs: 123_456 };
+  const guestClock = new ManualClock();
+  const setTimer: Clock["setTimer"] = (ms, callback) =>
+    (ms === limits.brokerGuestMs ? guestClock : systemClock).setTimer(ms, callback);
+  const a = await openBus("a", { ...one, limits, clock: { ...systemClock, setTimer } });
   const b = await openBus("b", { ...two, seeds: [urlOf(a)] });
   t.teardown(() => Promise.all([a.close(), b.close()]));
   await meshed(a, b);
@@ -134,6 +139,7 @@ t.test("a client without a cluster certificate", async (t) => {
     const others = [await guestOf(a), await guestOf(a), await guestOf(a)];
     await isCutOff(first);
     t.ok(others.at(-1)?.connected);
+    guestClock.advance(limits.brokerGuestMs);
     for (const other of others) await isCutOff(other);
     t.equal(a.peers().size, 1);
   });
@@ -144,6 +150,7 @@ t.test("a client without a cluster certificate", async (t) => {
     for (let nth = 0; nth < 6; nth++) others.push(await guestOf(a));
     for (const other of others.slice(0, 4)) await isCutOff(other);
     t.ok(guest.connected);
+    guestClock.advance(limits.brokerGuestMs);
     await isCutOff(guest);
   });
 
