@@ -185,7 +185,7 @@ const FOLDERS = {
       "core/bus",
       "platform",
     ],
-    packages: ["node:*"],
+    packages: ["node:*", "valibot"],
   },
   "services/kubernetes": {
     layers: [".", "node"],

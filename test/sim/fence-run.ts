@@ -1,3 +1,4 @@
+import type { RecordStore } from "../../agent/core/datastore/json-record.ts";
 import type { StoredObject } from "../../agent/core/store/data/objects.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import { FailureDetector, type Observation } from "../../agent/services/failover/failure-detector.ts";
@@ -6,7 +7,6 @@ import { LAST_LEASE, LEASE_MS, Lease, RENEWAL, Takeovers } from "../../agent/ser
 import {
   type PodId,
   parseRecord,
-  type RecordStore,
   type Records,
   writeRecords,
 } from "../../agent/services/failover/records.ts";
@@ -254,7 +254,7 @@ class FenceBox {
         this.#offered = lease;
       },
       allowAddress: async () => undefined,
-      addressObstacle: () => null,
+      addressProblem: () => null,
     };
     const catchUp = () => ask(() => void (isAlive() && this.#takeCache(site.pod)));
     const deletePods = async (pods: readonly PodId[]): Promise<void> => {

@@ -96,7 +96,7 @@ export class Failover implements Service {
   readonly #grace = new ReconnectGrace();
   #wake = new AbortController();
   #ownRevision = 0;
-  #obstacle: Problem | null = null;
+  #addressProblem: Problem | null = null;
   #fault: string | null = null;
   #addressState: FailoverStatus["addressState"] = null;
   #failedMs = 0;
@@ -133,7 +133,7 @@ export class Failover implements Service {
 
   presence(): FailoverStatus {
     const { kubernetesMode, clock } = this.#options;
-    const obstacle = clock.nowMs() >= this.#startMs + REPORT_DELAY_MS ? this.#obstacle : null;
+    const problem = clock.nowMs() >= this.#startMs + REPORT_DELAY_MS ? this.#addressProblem : null;
     const problems = [
       this.#fault && failing(this.#fault, "Run the agent as trivet.service."),
       this.lease.isIgnored &&
@@ -141,11 +141,11 @@ export class Failover implements Service {
           "The fence service is not working, so this box's exclusive pods cannot fail over.",
           "See: systemctl status trivet-fence.path trivet-fence",
         ),
-      obstacle && failing(`Cannot hold the site address ${this.#address}. ${obstacle.text}`, obstacle.remedy),
+      problem && failing(`Cannot hold the site address ${this.#address}. ${problem.text}`, problem.remedy),
       this.#addressState === "failed" &&
         failing("The fence service failed to add the site address.", "See: systemctl status trivet-fence"),
     ];
-    const address = this.#obstacle === null && this.#fault === null ? this.#address : null;
+    const address = this.#addressProblem === null && this.#fault === null ? this.#address : null;
     return {
       address,
       addressState: this.#addressState,
@@ -261,7 +261,7 @@ export class Failover implements Service {
 
   async #renew(leaseMs: number): Promise<boolean> {
     try {
-      if (this.#address !== null) this.#obstacle = this.#fence.addressObstacle();
+      if (this.#address !== null) this.#addressProblem = this.#fence.addressProblem();
       const isRenewed = await this.lease.renew(leaseMs);
       this.#fault = null;
       return isRenewed;
@@ -282,15 +282,17 @@ export class Failover implements Service {
     const record = this.#allRecords.get(nodeId)?.record;
     if (address === null) return;
     const isHolder = record?.holdsAddress === true && record.out === null;
-    const isDue = isHolder && isRenewed && this.#obstacle === null;
+    const isDue = isHolder && isRenewed && this.#addressProblem === null;
     const endMs = clock.nowMs() + FENCE_MS;
     // If this box's failover record changes, stop waiting and report no failure: the last renewal may not have included the address.
     const { signal } = this.#wake;
     while (isDue && !hasAddress(address) && !signal.aborted && clock.nowMs() < endMs)
       await delay(FENCE_POLL_MS);
     if (isHolder && hasAddress(address)) this.#addressState = "held";
-    else if (isDue && !signal.aborted) [this.#addressState, this.#failedMs] = ["failed", clock.nowMs()];
-    else if (this.#addressState === "held" || clock.nowMs() > this.#failedMs + FAILED_MS)
+    else if (isDue && !signal.aborted) {
+      this.#addressState = "failed";
+      this.#failedMs = clock.nowMs();
+    } else if (this.#addressState === "held" || clock.nowMs() > this.#failedMs + FAILED_MS)
       this.#addressState = null;
   }
 

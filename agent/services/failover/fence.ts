@@ -16,10 +16,10 @@ export interface Fence {
   /** Returns the pod lease that the fence is enforcing. Its `endMs` is 0 if the fence has had no lease since boot. */
   podsLease(): Promise<PodsLease>;
   allowPods(lease: PodsLease): Promise<void>;
-  /** Lets the box hold the site address until `endMs`. Releases the address instead if `endMs` is 0 or `addressObstacle` reports one. */
+  /** Lets the box hold the site address until `endMs`. Releases the address instead if `endMs` is 0 or `addressProblem` reports one. */
   allowAddress(endMs: number): Promise<void>;
   /** Why this box cannot hold the site address, or null if it can. */
-  addressObstacle(): Problem | null;
+  addressProblem(): Problem | null;
 }
 
 export interface PodsLease {
@@ -53,12 +53,12 @@ export function systemFence(site: NetworkAddress | null, others: () => readonly 
     allowPods: ({ endMs, spared }) => write("pods.lease", endMs, spared),
     allowAddress(endMs) {
       const place = site && endMs > 0 ? findInterface(site, others()) : null;
-      return site && place?.obstacle === null
+      return site && place?.problem === null
         ? write("address.lease", endMs, [site.address, place.device])
         : write("address.lease", 0, []);
     },
-    addressObstacle: () =>
-      site === null ? failing("No site address is configured.") : findInterface(site, others()).obstacle,
+    addressProblem: () =>
+      site === null ? failing("No site address is configured.") : findInterface(site, others()).problem,
   };
 }
 
@@ -71,7 +71,7 @@ export function failing(text: string, remedy?: string): Problem {
 function findInterface(
   site: NetworkAddress,
   others: readonly string[],
-): { readonly device: string; readonly obstacle: null } | { readonly obstacle: Problem } {
+): { readonly device: string; readonly problem: null } | { readonly problem: Problem } {
   const network = new BlockList();
   network.addSubnet(site.address, site.prefix);
   // Find this box's own addresses on that network. Skip /32 addresses, because that is how the fence adds the site address.
@@ -84,18 +84,18 @@ function findInterface(
   const device = own[0]?.name.replace(/:.*/, "");
   if (device === undefined)
     return {
-      obstacle: failing(
+      problem: failing(
         "This box has no IP address on that network, or its cable is unplugged.",
         "Check the cable and the setting site-address.",
       ),
     };
   if ([...own.map(({ address }) => address), ...others, ...readGateways()].includes(site.address))
-    return { obstacle: failing("The address is in use by a box or a router. Choose an unused one.") };
+    return { problem: failing("The address is in use by a box or a router. Choose an unused one.") };
   if (!["/usr/bin/arping", "/usr/sbin/arping"].some((path) => existsSync(path)))
-    return { obstacle: failing("arping is missing.", "Run: apt install iproute2 iputils-arping") };
+    return { problem: failing("arping is missing.", "Run: apt install iproute2 iputils-arping") };
   if (!existsSync(FENCE_DIRECTORY))
-    return { obstacle: failing("The fence service is not running.", "See: systemctl status trivet-fence") };
-  return { device, obstacle: null };
+    return { problem: failing("The fence service is not running.", "See: systemctl status trivet-fence") };
+  return { device, problem: null };
 }
 
 function readGateways(): readonly string[] {

@@ -1,11 +1,11 @@
 import { isDeepStrictEqual } from "node:util";
-import { retryConflict } from "../../core/datastore/objects-service.ts";
+import type { RecordStore } from "../../core/datastore/json-record.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { type Fence, type PodsLease, TICK_MS } from "./fence.ts";
 import {
+  BOX_RECORD,
   type Mark,
   type PodId,
-  type RecordStore,
   type Records,
   readRecord,
   type StoredRecord,
@@ -259,17 +259,10 @@ export class Takeovers {
   }
 
   /** Resolves with the updated mark, or with null if the mark is gone. */
-  #amend(nodeId: string, markId: number, change: (mark: Mark) => Partial<Mark>): Promise<Mark | null> {
-    return retryConflict(async () => {
-      const stored = await readRecord(this.#store, nodeId);
-      const mark = stored?.record.out;
-      if (!stored || !mark || mark.id !== markId) return null;
-      const out = { ...mark, ...change(mark) };
-      if (!isDeepStrictEqual(out, mark))
-        await writeRecords(this.#store, [
-          { nodeId, revision: stored.revision, record: { ...stored.record, out } },
-        ]);
-      return out;
-    });
+  async #amend(nodeId: string, markId: number, change: (mark: Mark) => Partial<Mark>): Promise<Mark | null> {
+    const amended = await BOX_RECORD.change(this.#store, nodeId, (record) =>
+      record?.out?.id === markId ? { ...record, out: { ...record.out, ...change(record.out) } } : record,
+    );
+    return amended?.out?.id === markId ? amended.out : null;
   }
 }

@@ -1,35 +1,36 @@
-import type { ObjectsService } from "../../core/datastore/objects-service.ts";
+import * as v from "valibot";
+import { object, type Parsed, parse } from "../../core/config/schema.ts";
+import { JsonRecord, type RecordStore } from "../../core/datastore/json-record.ts";
 import type { ObjectWrite, StoredObject } from "../../core/store/data/objects.ts";
 
-/** Each box that runs failover creates a JSON record under its node id in the replicated store. Updates use compare-and-swap. */
-export interface BoxRecord {
-  /** An upper bound on the length of this box's leases. */
-  readonly leaseMs: number;
-  /** The IPv4 address of the box's kubelet, or null if the box runs none. */
-  readonly kubelet: string | null;
-  readonly holdsAddress: boolean;
-  /** While this is set, the box gets no lease and its pods are moved. Only the box itself clears it. */
-  readonly out: Mark | null;
-}
+const POD_ID = object({ namespace: v.string(), name: v.string(), uid: v.string() });
+export type PodId = Parsed<typeof POD_ID>;
 
-export interface Mark {
+const MARK = object({
   /** Distinguishes this `out` mark from the box's earlier ones. It is the revision of the box's record just before the mark was set. */
-  readonly id: number;
+  id: v.number(),
   /** Why the box is out, as a clause that can follow "shop-2 is out: ". */
-  readonly reason: string;
+  reason: v.string(),
   /** True if the box's agent had stopped responding when the mark was set. False if the agent was alive. */
-  readonly isSilent: boolean;
+  isSilent: v.boolean(),
   /** Set once the outage has been applied to Kubernetes. The `moved` pods were deleted immediately. The others wait for the fence. */
-  readonly pods?: { readonly moved: readonly PodId[]; readonly waiting: readonly PodId[] };
+  pods: v.exactOptional(object({ moved: v.array(POD_ID), waiting: v.array(POD_ID) })),
   /** The pods that were still on the box when the wait for its fence ended. Once they are listed here, any box may delete them. */
-  readonly taken?: readonly PodId[];
-}
+  taken: v.exactOptional(v.array(POD_ID)),
+});
+export type Mark = Parsed<typeof MARK>;
 
-export interface PodId {
-  readonly namespace: string;
-  readonly name: string;
-  readonly uid: string;
-}
+/** Each box that runs failover creates a JSON record under its node id in the replicated store. Updates use compare-and-swap. */
+const BOX = object({
+  /** An upper bound on the length of this box's leases. */
+  leaseMs: v.number(),
+  /** The IPv4 address of the box's kubelet, or null if the box runs none. */
+  kubelet: v.nullable(v.string()),
+  holdsAddress: v.boolean(),
+  /** While this is set, the box gets no lease and its pods are moved. Only the box itself clears it. */
+  out: v.nullable(MARK),
+});
+export type BoxRecord = Parsed<typeof BOX>;
 
 export interface StoredRecord {
   readonly revision: number;
@@ -38,20 +39,27 @@ export interface StoredRecord {
 
 /** By node id. */
 export type Records = ReadonlyMap<string, StoredRecord>;
-export type RecordStore = Pick<ObjectsService, "get" | "write">;
 
 export const RECORD_KIND = "failover";
 /** A request can be lost when the leader fails. The timeout is short so that the box can retry before its lease expires. */
 const TIMEOUT_MS = 2_000;
 
+export const BOX_RECORD = new JsonRecord<BoxRecord | null>({
+  kind: RECORD_KIND,
+  timeoutMs: TIMEOUT_MS,
+  absent: null,
+  check: (found, refuse) => parse(BOX, found, refuse),
+});
+
+/** Throws like `JsonRecord.parse`. */
 export function parseRecord({ revision, body }: StoredObject): StoredRecord {
-  return { revision, record: JSON.parse(Buffer.from(body).toString()) };
+  return { revision, record: BOX_RECORD.parse(body) };
 }
 
 /** Reads a record linearizably, or returns null if there is none. Rejects as `ObjectsService` does. */
 export async function readRecord(store: RecordStore, nodeId: string): Promise<StoredRecord | null> {
-  const { object } = await store.get(keyOf(nodeId), { level: "linearizable", timeoutMs: TIMEOUT_MS });
-  return object && parseRecord(object);
+  const { value, revision } = await BOX_RECORD.read(store, nodeId);
+  return value && { revision, record: value };
 }
 
 export interface RecordChange {
@@ -62,7 +70,7 @@ export interface RecordChange {
   readonly record: BoxRecord | null;
 }
 
-/** Writes the changes atomically. Rejects with `conflict` if a record has changed meanwhile, and as `ObjectsService` does. */
+/** Writes the changes to several boxes' records atomically. Rejects with `conflict` if a record has changed meanwhile, and as `ObjectsService` does. */
 export async function writeRecords(store: RecordStore, changes: readonly RecordChange[]): Promise<void> {
   const writes = changes.map(({ nodeId, revision, record }): ObjectWrite => {
     const target = { key: keyOf(nodeId), revision };

@@ -13,7 +13,7 @@ export const FENCE_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "read the mark from the local replica",
-    file: "services/failover/records.ts",
+    file: "core/datastore/json-record.ts",
     seeds: 50,
     find: 'level: "linearizable"',
     replace: 'level: "none"',
