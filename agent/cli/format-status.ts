@@ -3,6 +3,7 @@ import { describeBytes } from "../core/placement/score.ts";
 import { type AgentStatus, apiUrlFor, type MemberStatus } from "../core/status/agent-status.ts";
 import { drawTable } from "../platform/text/text-table.ts";
 import { formatVersion } from "../protocol/documents/format-version.ts";
+import { describePatches, describeSoftware } from "../protocol/reports/describe-software.ts";
 import type { FleetReport, SoftwareReport } from "../protocol/reports/report-format.ts";
 import type { DevicesReport } from "../services/devices/device-broker.ts";
 import { describeBoxState, formatPrograms, type KubernetesReport } from "../services/kubernetes/report.ts";
@@ -107,20 +108,6 @@ function fleetLines(report: FleetReport | null): readonly string[] {
 function softwareLines({ software, patchedAt = {} }: SoftwareReport): readonly string[] {
   const lists = { installed: describeSoftware(software), patched: describePatches(patchedAt) };
   return Object.entries(lists).flatMap(([title, list]) => (list ? [`${title}: ${list}`] : []));
-}
-
-/** Returns a list such as `till-1 2027-01-04, till-2 2026-12-28`. */
-export function describePatches(patchedAt: NonNullable<SoftwareReport["patchedAt"]>): string {
-  return Object.entries(patchedAt)
-    .map(([box, unixS]) => `${box} ${new Date(1_000 * unixS).toJSON()?.slice(0, 10) ?? "-"}`)
-    .join(", ");
-}
-
-/** Returns a list such as `menu 31; trivet 0.3, 0.4`. */
-export function describeSoftware(software: SoftwareReport["software"]): string {
-  return Object.entries(software)
-    .map(([name, versions]) => `${name} ${versions}`)
-    .join("; ");
 }
 
 function describeAbsence({ awayMs }: MemberStatus): string {

@@ -314,7 +314,16 @@ const FOLDERS = {
   },
   server: {
     layers: ["systemd.ts", "gate", "backup-store", "fleet", "database", "collector"],
-    folders: ["cli/*", "protocol", "core/*", "platform"],
+    folders: [
+      "cli/agent-settings.ts",
+      "cli/command.ts",
+      "cli/read-text-file.ts",
+      "cli/sql-mode.ts",
+      "cli/sql/sql-shell.ts",
+      "protocol",
+      "core/*",
+      "platform",
+    ],
     packages: ["*"],
   },
   desk: {
@@ -415,7 +424,14 @@ const WITH_ARGUMENTS = {
   "cli/tables/csv-flags.ts": "it parses the flags of a CSV file",
 };
 
+/** The names that read a private key, or sign with one. */
+const SIGNING = /\b(?:sign[A-Z]\w*|parseSigningKey|parseSealingKeys|keyFlag)(?=\()/;
+/** A server verifies, and has no key that the sites obey. Only this file of `server/` reads a key, which is the collector's own. */
+const WITH_OWN_KEY = "server/fleet/secret-files.ts";
+
 const faults = [];
+/** What each file imports, apart from packages. */
+const imports = new Map();
 const files = readdirSync("agent", { recursive: true })
   .map((file) => file.replaceAll("\\", "/"))
   .filter((file) => file.endsWith(".ts") && !file.startsWith("dashboard/"));
@@ -435,6 +451,9 @@ for (const file of files) {
   const [, rawName] = RAW_ARGUMENTS.exec(source) ?? [];
   if (rawName && !Object.keys(WITH_ARGUMENTS).some((path) => file.startsWith(path)))
     faults.push(`agent/${file} imports ${rawName}: parse the flags in commands/, and pass a typed request.`);
+  const [signing] = SIGNING.exec(source) ?? [];
+  if (signing && file.startsWith("server/") && file !== WITH_OWN_KEY)
+    faults.push(`agent/${file} calls ${signing}: a server has no signing key, so this belongs in desk/.`);
   // These files wire the folders together.
   if (LEVELS.includes(file)) continue;
   const home = folderOf(file);
@@ -445,13 +464,31 @@ for (const file of files) {
   for (const [, stated, loaded] of source.matchAll(IMPORT)) {
     const name = stated ?? loaded;
     const target = name.startsWith(".") ? normalize(join(dirname(file), name)).replaceAll("\\", "/") : null;
+    if (target !== null) imports.getOrInsert(file, []).push(target);
     const isAllowed = target === null ? mayUse(home, file, name) : mayImport(home, file, target);
     if (!isAllowed)
       faults.push(`agent/${file} may not import ${target ?? name}: see test/lint/structure.mjs.`);
   }
 }
+// The desk may go this way, because it shares commands with a box's own command line.
+for (const file of files.filter((each) => each.startsWith("server/")))
+  for (const target of imports.get(file)?.filter((each) => each.startsWith("cli/")) ?? []) {
+    const reached = findSiteCode(target);
+    if (reached)
+      faults.push(`agent/${file} reaches ${reached} through ${target}: move what they share to protocol/.`);
+  }
 for (const fault of faults) console.error(fault);
 process.exitCode = faults.length > 0 ? 1 : 0;
+
+/** Returns a file of a site's services that `start` imports, directly or not. */
+function findSiteCode(start) {
+  const reached = new Set([start]);
+  for (const file of reached) {
+    if (/^(?:services|privileged)\//.test(file)) return file;
+    for (const target of imports.get(file) ?? []) reached.add(target);
+  }
+  return null;
+}
 
 function errorListsIn(source) {
   const lists = Array.from(source.matchAll(WORD_LIST), ([list]) => list.match(/[a-z-]+/g));

@@ -1,5 +1,4 @@
 import { type Output, printNote } from "../../cli/command.ts";
-import { describePatches, describeSoftware } from "../../cli/format-status.ts";
 import { showStatus } from "../../cli/transfer.ts";
 import { checkCodeOf, formatProblems, withEntry } from "../../cli/troubleshooting.ts";
 import { needsAttention } from "../../core/status/problems.ts";
@@ -7,6 +6,7 @@ import { count } from "../../platform/text/count.ts";
 import { drawTable } from "../../platform/text/text-table.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { formatVersion } from "../../protocol/documents/format-version.ts";
+import { describePatches, describeSoftware } from "../../protocol/reports/describe-software.ts";
 import type { BoxReport } from "../../protocol/reports/report-format.ts";
 import { describeSites } from "../../server/fleet/describe-sites.ts";
 import type { FleetBroker } from "../../server/fleet/fleet-broker.ts";

@@ -48,7 +48,7 @@ export async function withTunnels<T>(
   });
 }
 
-/** The operator's end of the tunnels (see `tunnel/protocol.ts`). */
+/** The operator's end of the tunnels (see `protocol/tunnel/frames.ts`). */
 export class TunnelClient {
   readonly broker: FleetBroker;
   readonly person: Person;

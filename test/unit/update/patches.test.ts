@@ -1,9 +1,9 @@
 import { t } from "tap";
-import { describePatches } from "../../../agent/cli/format-status.ts";
 import type { RecordStore } from "../../../agent/core/datastore/json-record.ts";
 import type { AgentStatus } from "../../../agent/core/status/agent-status.ts";
 import type { StoredObject } from "../../../agent/core/store/data/objects.ts";
 import type { Installed } from "../../../agent/protocol/artifacts/artifact-policy.ts";
+import { describePatches } from "../../../agent/protocol/reports/describe-software.ts";
 import { planUpdates } from "../../../agent/services/update/plan.ts";
 import { buildUpdateReport, NO_UPDATES } from "../../../agent/services/update/report.ts";
 import { parseState, type Release } from "../../../agent/services/update/site-state.ts";

@@ -1,6 +1,6 @@
-import { describeSoftware } from "../../../cli/format-status.ts";
 import { appOf, needsAttention } from "../../../core/status/problems.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { describeSoftware } from "../../../protocol/reports/describe-software.ts";
 import type { FleetReport } from "../../../protocol/reports/report-format.ts";
 import type { ReportedProblem } from "../../../protocol/reports/reported-problems.ts";
 import { storable, type Transaction } from "../database.ts";

@@ -1,6 +1,6 @@
-import { describeSoftware } from "../../../cli/format-status.ts";
 import type { Problem } from "../../../core/status/problems.ts";
 import { quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { describeSoftware } from "../../../protocol/reports/describe-software.ts";
 import { type FleetReport, shortId } from "../../../protocol/reports/report-format.ts";
 import { rankOf, type SiteStatus } from "../../fleet/site-status.ts";
 import { type Cell, type Cells, storable, storableJson, type Transaction } from "../database.ts";

@@ -92,7 +92,7 @@ interface Tunnel {
   socket: Socket | null;
 }
 
-/** The site's end of the tunnels (see `tunnel/protocol.ts`). It decides who may connect to what, and relays frames between boxes. */
+/** The site's end of the tunnels (see `protocol/tunnel/frames.ts`). It decides who may connect to what, and relays frames between boxes. */
 export class TunnelServer {
   readonly #options: TunnelOptions;
   readonly #site: TunnelSite;
