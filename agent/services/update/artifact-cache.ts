@@ -141,7 +141,8 @@ export class ArtifactCache {
     const { bytes: offset } = this.#change(sha256, { state });
     if (trustsPeers && peer !== undefined && peer.bytes > offset) {
       this.#suspect.add(sha256);
-      await this.#append(entry, await this.#transfers.fetch(peer.nodeId, { sha256, offset }));
+      const append = (chunks: AsyncIterable<Uint8Array>) => this.#append(entry, chunks);
+      await this.#transfers.fetch(peer.nodeId, { sha256, offset }, append, web.signal);
     }
     if (this.#get(sha256).bytes < bytes) await this.#download(entry, web);
   }

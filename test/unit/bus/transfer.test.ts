@@ -28,7 +28,11 @@ function transfer(t: Test, stream: Readable, isLost = () => false): Promise<Asyn
       return response;
     },
   };
-  return new Transfers<null>({ scope, bus }, "file", async () => stream).fetch("self", null);
+  return new Transfers<null>({ scope, bus }, "file", async () => stream).fetch(
+    "self",
+    null,
+    async (chunks) => chunks,
+  );
 }
 
 t.test("Transfers changes V8's flags only until the chunks pause", async (t) => {

@@ -1,6 +1,7 @@
 import { randomUUID } from "node:crypto";
 import type { Readable } from "node:stream";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
+import { Semaphore } from "../../../platform/async/semaphore.ts";
 import { setHeapGrowth } from "../../../platform/process/heap-growth.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { RequestOptions } from "./request-client.ts";
@@ -8,7 +9,7 @@ import type { RequestHandler } from "./request-server.ts";
 
 /**
  * A request for one chunk of a large stream on another node, the source. The receiver sends one request after another, and the source
- * responds with the next chunk, or with an empty chunk at the end. A receiver runs one transfer at a time for each bus method.
+ * responds with the next chunk, or with an empty chunk at the end.
  */
 interface ChunkRequest<Subject> {
   readonly transfer: string;
@@ -52,8 +53,9 @@ export class Transfers<Subject> {
   readonly #options: TransferOptions;
   readonly #method: string;
   readonly #open: (subject: Subject) => Promise<Readable>;
-  /** Keyed by the receiver's node ID. */
+  /** Keyed by the receiver's node ID, so a receiver's new transfer ends its previous one. */
   readonly #outgoing = new Map<string, Outgoing>();
+  readonly #incoming = new Semaphore(1);
   readonly #heapReset: Timeout;
 
   /** `open` returns the stream that another node has asked for. If it rejects, the receiver gets the error. */
@@ -71,26 +73,37 @@ export class Transfers<Subject> {
     });
   }
 
-  /** Fetches a stream. Waits for the first chunk, so it rejects if `source` lacks the stream. The iterator throws later errors. */
-  async fetch(source: string, subject: Subject): Promise<AsyncIterable<Uint8Array>> {
+  /**
+   * Fetches a stream, and passes it to `consume` once the first chunk has arrived. So it rejects before that if `source` lacks the stream.
+   * The iterator throws later errors. Calls run one after another, because a source keeps only one transfer for each receiver.
+   */
+  fetch<T>(
+    source: string,
+    subject: Subject,
+    consume: (chunks: AsyncIterable<Uint8Array>) => Promise<T>,
+    signal = this.#options.scope.signal,
+  ): Promise<T> {
     const transfer = randomUUID();
-    const next = (offset: number): Promise<Uint8Array> => this.#request(source, { transfer, offset });
-    const first = await this.#request(source, { transfer, offset: 0, subject });
-    return (async function* () {
+    const next = (offset: number): Promise<Uint8Array> => this.#request(source, { transfer, offset }, signal);
+    async function* chunksFrom(first: Uint8Array): AsyncIterable<Uint8Array> {
       for (let chunk = first, offset = 0; chunk.length > 0; chunk = await next(offset)) {
         yield chunk;
         offset += chunk.length;
       }
-    })();
+    }
+    return this.#incoming.run(async () => {
+      const first = await this.#request(source, { transfer, offset: 0, subject }, signal);
+      return consume(chunksFrom(first));
+    });
   }
 
-  async #request(source: string, request: ChunkRequest<Subject>): Promise<Uint8Array> {
-    const { bus, scope } = this.#options;
+  async #request(source: string, request: ChunkRequest<Subject>, signal: AbortSignal): Promise<Uint8Array> {
+    const { bus } = this.#options;
     const body = Buffer.from(JSON.stringify(request));
     this.#letHeapGrow();
     for (let tries = 1; ; tries++) {
       try {
-        return await bus.request(source, this.#method, body, { timeoutMs: TIMEOUT_MS, signal: scope.signal });
+        return await bus.request(source, this.#method, body, { timeoutMs: TIMEOUT_MS, signal });
       } catch (error) {
         if (tries === TRIES_MAX || !isTrivetError(error, "request-timeout")) throw error;
       }

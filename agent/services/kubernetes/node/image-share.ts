@@ -237,10 +237,16 @@ export class ImageShare {
     }
   }
 
-  async #fetchFrom(source: string, { name, digest }: Image): Promise<true> {
+  async #fetchFrom(source: string, image: Image): Promise<true> {
+    const { name, digest } = image;
     const omitted = await callHost("list-blobs", null);
-    const chunks = await this.#transfers.fetch(source, { name, digest, omitted });
-    const { clock, logger } = this.#options;
+    await this.#transfers.fetch(source, { name, digest, omitted }, (chunks) => this.#import(image, chunks));
+    this.#options.logger.log("info", "Fetched an image from another box.", { name, from: source });
+    return true;
+  }
+
+  async #import({ name, digest }: Image, chunks: AsyncIterable<Uint8Array>): Promise<void> {
+    const { clock } = this.#options;
     try {
       await this.receive(Readable.from(chunks, { objectMode: false }));
       if (!this.#has(name, digest))
@@ -250,8 +256,6 @@ export class ImageShare {
       this.#backoffs.set(digest, { pauseMs, untilMs: clock.nowMs() + pauseMs });
       throw error;
     }
-    logger.log("info", "Fetched an image from another box.", { name, from: source });
-    return true;
   }
 }
 
