@@ -230,7 +230,7 @@ export const SETTINGS = {
     remote: "live",
     kind: integer({ min: 1024, max: 1024 * MIB, unit: "bytes" }),
     defaultOf: () => MIB,
-    doc: "bandwidth limit, in bytes per second, for downloading updates, and for backups",
+    doc: "bandwidth limit, in bytes per second, for updates, apps and tables together, and for backups",
   },
   artifactKeys: {
     name: "artifact-keys",

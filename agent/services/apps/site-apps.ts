@@ -38,6 +38,7 @@ import { hashDocument } from "../../protocol/reports/report-format.ts";
 import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../fleet/apps-link.ts";
 import { CATALOG, FLEET_OBJECTS } from "../fleet/store/fleet-objects.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
+import type { DownloadLimits } from "../update/download-limits.ts";
 import { AppController } from "./site/app-controller.ts";
 import { APP_KIND, TIMEOUT_MS } from "./site/app-record.ts";
 import { type AppState, parseState, revisionOf, type SiteApp } from "./site/app-state.ts";
@@ -57,6 +58,7 @@ export interface SiteAppsOptions extends Context {
   readonly clusterId: () => string | null;
   readonly dataPath: string;
   readonly settings: Pick<Settings, "artifactKeys" | "updateBytesPerS">;
+  readonly downloadLimits: DownloadLimits;
   readonly objects: ObjectsService;
   readonly sql: SqlService;
   readonly access: AppAccess;

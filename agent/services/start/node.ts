@@ -8,6 +8,7 @@ import type { AgentStatus } from "../../core/status/agent-status.ts";
 import { childContext } from "../../platform/async/context.ts";
 import { ScratchDirectory } from "../../platform/files/scratch-directory.ts";
 import { findKubernetesMode } from "../kubernetes/installation.ts";
+import { createDownloadLimits, type DownloadLimits } from "../update/download-limits.ts";
 
 export interface Core {
   readonly agent: AgentContext;
@@ -24,6 +25,7 @@ export interface Node extends Core {
   readonly status: () => AgentStatus;
   readonly access: AccessTokens;
   readonly scratch: ScratchDirectory;
+  readonly downloadLimits: DownloadLimits;
   readonly kubernetesMode: KubernetesMode;
 }
 
@@ -44,6 +46,7 @@ export async function openShared(core: Core): Promise<Node> {
     clusterId,
     access: new AccessTokens({ ...childContext(core.agent), objects: datastore.objects, clusterId }),
     status: () => membership.status(),
+    downloadLimits: createDownloadLimits(core.agent.clock),
     kubernetesMode: await findKubernetesMode({ settings, manager, directory }),
     scratch: await ScratchDirectory.open(
       join(data.path, "scratch"),

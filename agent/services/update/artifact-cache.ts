@@ -17,6 +17,7 @@ import {
   showUrl,
   type WebOptions,
 } from "../../protocol/link/web.ts";
+import type { DownloadLimits, Reservation } from "./download-limits.ts";
 import { LEFT_FREE_BYTES } from "./transaction.ts";
 
 /** What a box announces about one artifact. `queued` means that the box wants the artifact and offers to download it. */
@@ -34,6 +35,7 @@ export interface CacheOptions extends Context {
   readonly nodeId: string;
   readonly directory: string;
   readonly settings: Pick<Settings, "updateBytesPerS">;
+  readonly downloadLimits: DownloadLimits;
   readonly bus: Pick<Bus, "request" | "handle">;
   /** What the other reachable boxes announce, by node id. */
   readonly peers: () => ReadonlyMap<string, { readonly files: readonly CachedFile[] }>;
@@ -90,6 +92,29 @@ export class ArtifactCache {
   }
 
   /**
+   * Keeps the box's other downloads from taking the disk space that these files still need, until the result is disposed. Rejects with
+   * `no-space` unless all of them fit. `fetch` does this for its own file.
+   */
+  async reserve(files: readonly Pick<RemoteFile, "sha256" | "bytes">[]): Promise<Disposable> {
+    const { directory, downloadLimits } = this.#options;
+    const own: Reservation = () =>
+      files.map(({ sha256, bytes }) => [join(directory, sha256), bytes - this.#get(sha256).bytes]);
+    await mkdir(directory, { recursive: true });
+    // Do not use `diskSpaceAt`, because it may count the file system's reserved blocks, which are for the cluster's data.
+    const { bavail, bsize } = await statfs(directory);
+    // A file counts once, however many reservations have it.
+    const unwritten = new Map([...downloadLimits.disk, own].flatMap((reservation) => reservation()));
+    const needed = unwritten.values().reduce((sum, bytes) => sum + bytes, LEFT_FREE_BYTES);
+    if (files.length > 0 && bavail * bsize < needed)
+      throw new TrivetError(
+        "no-space",
+        `not enough disk space: ${needed} bytes are needed, and ${bavail * bsize} are free`,
+      );
+    downloadLimits.disk.add(own);
+    return { [Symbol.dispose]: () => downloadLimits.disk.delete(own) };
+  }
+
+  /**
    * Resolves with the path of the artifact, once its hash has been checked. Rejects with `refused`, `no-space` or another error. Pass
    * `isAlone` if no other box will want the file, so that the download starts at once.
    */
@@ -117,17 +142,10 @@ export class ArtifactCache {
   }
 
   async #receive(entry: RemoteFile, web: WebOptions, queueMs: number): Promise<void> {
-    const { directory, clock } = this.#options;
+    const { clock } = this.#options;
     const { sha256, bytes } = entry;
-    await mkdir(directory, { recursive: true });
-    // Do not use `diskSpaceAt`, because it may count the file system's reserved blocks, which are for the cluster's data.
-    const { bavail, bsize } = await statfs(directory);
-    const needed = bytes - this.#change(sha256, { state: "queued" }).bytes + LEFT_FREE_BYTES;
-    if (bavail * bsize < needed)
-      throw new TrivetError(
-        "no-space",
-        `not enough disk space: ${needed} bytes are needed, and ${bavail * bsize} are free`,
-      );
+    using _space = await this.reserve([entry]);
+    this.#change(sha256, { state: "queued" });
     const trustsPeers = !this.#suspect.delete(sha256);
     const queuedMs = clock.nowMs();
     const peer = await retry({ clock, signal: web.signal }, POLL_MS, async () => {
@@ -175,9 +193,9 @@ export class ArtifactCache {
     );
   }
 
-  /** Yields the bytes that this box still lacks, at the configured rate. */
+  /** Yields the bytes that this box still lacks, at the rate that the box's other downloads leave. */
   async *#readFromWeb({ from, sha256, bytes }: RemoteFile, web: WebOptions): AsyncIterable<Uint8Array> {
-    const { clock, settings } = this.#options;
+    const { clock, settings, downloadLimits } = this.#options;
     const offset = this.#get(sha256).bytes;
     const response = await openUrl(from, offset, web);
     // A server that does not support ranges sends the whole file again.
@@ -190,7 +208,8 @@ export class ArtifactCache {
       for await (const chunk of response) {
         if (at + chunk.length > offset) yield chunk.subarray(Math.max(0, offset - at));
         at += chunk.length;
-        await pause(clock, (1_000 * chunk.length) / settings.updateBytesPerS, web.signal);
+        const costMs = (1_000 * chunk.length) / settings.updateBytesPerS;
+        await pause(clock, downloadLimits.link.take(costMs), web.signal);
       }
       if (at < bytes) throw new Error("the connection closed early");
     } catch (error) {

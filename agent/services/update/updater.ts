@@ -22,6 +22,7 @@ import type { SiteFleet } from "../fleet/fleet-documents.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import { ArtifactCache } from "./artifact-cache.ts";
 import { pollChannel } from "./channel.ts";
+import type { DownloadLimits } from "./download-limits.ts";
 import { installerAt } from "./installer-client.ts";
 import { findGoal, type Goal, type Plan, planRestart, planUpdates, type RestartPlan } from "./plan.ts";
 import { mustMoveVote, planMinorUpgrade, whyNeeded, whyOutsideWindow } from "./readiness.ts";
@@ -40,6 +41,7 @@ import { UpdateLocker } from "./update-locker.ts";
 export interface UpdaterOptions extends RestartsOptions {
   readonly settings: Settings;
   readonly dataPath: string;
+  readonly downloadLimits: DownloadLimits;
   readonly clusterId: () => string | null;
   /** Null if nothing would start the agent again. A person must then restart it for new settings. */
   readonly manager: ServiceManager | null;
