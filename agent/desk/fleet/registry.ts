@@ -62,9 +62,9 @@ export class Repository {
       proxy: readConnectionOptions(connection).proxy,
       authorities: readBrokerCa(connection) ?? fleet.authorities,
     };
-    const credentials =
-      fleet.hasServer && login ? `${login.user}:${login.password}` : readOwnLogin(connection);
-    this.#web = { access, login: new Login(credentials), signal: new AbortController().signal };
+    const registryLogin =
+      fleet.hasServer && login ? Login.basic(`${login.user}:${login.password}`) : new Login(readOwnLogin(connection));
+    this.#web = { access, login: registryLogin, signal: new AbortController().signal };
   }
 
   urlOf({ sha256 }: Pick<Blob, "sha256">): string {
@@ -135,6 +135,7 @@ export class Repository {
     if ((await this.#call(this.urlOf(blob), { method: "HEAD" }))?.resume()) return false;
     if (source === undefined)
       throw this.#failed(`it no longer has the blob ${blob.sha256}. Deploy that version again`);
+    // Any challenge comes in reply to this request, so the blob itself is sent only once.
     const started = await this.#call("blobs/uploads/", { method: "POST", headers: { "content-length": 0 } });
     const url = new URL(started?.resume().headers.location ?? "", this.#url);
     // The login goes to the first URL of each request.

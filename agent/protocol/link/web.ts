@@ -10,6 +10,7 @@ import type { Enrolment } from "../documents/enrolment.ts";
 import { type BrokerAccess, startRequest } from "./broker-stream.ts";
 
 const REDIRECTS_MAX = 5;
+const BEARER = /^Bearer /i;
 const TOKEN_BYTES_MAX = 64 * 1024;
 /** A response has stalled if fewer than `PROGRESS_BYTES` of its body arrive within `STALL_MS`. */
 export const PROGRESS_BYTES = 1_024;
@@ -51,7 +52,7 @@ export async function openUrl(url: string, offset: number, web: WebOptions): Pro
 export interface WebRequest {
   readonly method?: string;
   readonly headers?: OutgoingHttpHeaders;
-  /** Opens the body. It may be called again, after the server has asked for a token. */
+  /** Opens the body. It may be called again, after the server has asked for a login. */
   readonly body?: () => Readable;
 }
 
@@ -64,43 +65,75 @@ export async function sendRequest(
   const route = routeOf(web.access);
   const first = new URL(url);
   const login = web.login ?? findSiteLogin(first, web.access) ?? new Login(null);
-  for (let target = first, tries = 0; tries <= REDIRECTS_MAX; tries++) {
+  let { authorization } = login;
+  let hasAnswered = false;
+  for (let target = first, redirects = 0; redirects <= REDIRECTS_MAX; ) {
     if (!/^https?:$/.test(target.protocol)) throw new Error("the server redirects to another protocol");
     // A registry may redirect to a storage service, which must not get the login.
     const isFirst = target.origin === first.origin;
-    const all = { ...headers, ...(isFirst && login.headers) };
+    const all = { ...headers, ...(isFirst && authorization && { authorization }) };
     const request = await startRequest(target, route, { method, headers: all, signal: web.signal });
     const response = await sendUnlessStalled(request, body?.());
     const {
       statusCode = 0,
       headers: { location, "www-authenticate": challenge = "" },
     } = response;
-    const isRedirect = statusCode >= 300 && statusCode < 400 && location !== undefined;
-    const needsToken = statusCode === 401 && isFirst && tries === 0 && /^Bearer /i.test(challenge);
-    if (!isRedirect && !needsToken) return response;
-    response.destroy();
-    if (isRedirect) target = new URL(location, target);
-    else await login.fetchToken(challenge, web);
+    const mayLogIn = isFirst && !hasAnswered;
+    if (statusCode >= 300 && statusCode < 400 && location !== undefined) {
+      response.destroy();
+      target = new URL(location, target);
+      redirects++;
+    } else if (mayLogIn && statusCode === 401 && login.canAnswer(challenge, authorization)) {
+      response.destroy();
+      authorization = await login.answer(challenge, web);
+      hasAnswered = true;
+    } else if (mayLogIn && statusCode === 403 && BEARER.test(authorization ?? "")) {
+      // The token may have expired, or be for another repository. GHCR sends its challenge only to a request without a login.
+      response.destroy();
+      authorization = null;
+    } else return response;
   }
   throw new Error("too many redirects");
 }
 
-/** A login at a registry: HTTP Basic, or a token that is fetched with it (https://distribution.github.io/distribution/spec/auth/token/). */
+/**
+ * A login at a registry: HTTP Basic, or a token that is fetched with it (https://distribution.github.io/distribution/spec/auth/token/).
+ * Nothing is sent until the registry asks, because GHCR refuses a password in place of a token. Keep the object, so that it asks only once.
+ */
 export class Login {
-  readonly #basic: OutgoingHttpHeaders;
-  #token: string | null = null;
+  readonly #basic: string | null;
+  #authorization: string | null = null;
 
   /** `credentials` is `USER:PASSWORD`, or null for anonymous access, which may need a token too. */
   constructor(credentials: string | null) {
-    this.#basic =
-      credentials === null ? {} : { authorization: `Basic ${Buffer.from(credentials).toString("base64")}` };
+    this.#basic = credentials && `Basic ${Buffer.from(credentials).toString("base64")}`;
   }
 
-  get headers(): OutgoingHttpHeaders {
-    return this.#token === null ? this.#basic : { authorization: `Bearer ${this.#token}` };
+  /** Returns a login that is sent at once. That saves a connection to the fleet's own server, which always wants HTTP Basic. */
+  static basic(credentials: string): Login {
+    const login = new Login(credentials);
+    login.#authorization = login.#basic;
+    return login;
   }
 
-  async fetchToken(challenge: string, { access, signal }: WebOptions): Promise<void> {
+  /** The header that the registry has last asked for. */
+  get authorization(): string | null {
+    return this.#authorization;
+  }
+
+  /** False if there is nothing else to try than the header that was `refused`. */
+  canAnswer(challenge: string, refused: string | null): boolean {
+    return BEARER.test(challenge) || this.#basic !== refused;
+  }
+
+  /** Resolves with the header that a `WWW-Authenticate` header asks for. */
+  async answer(challenge: string, web: WebOptions): Promise<string | null> {
+    const isBearer = BEARER.test(challenge);
+    this.#authorization = isBearer ? `Bearer ${await this.#fetchToken(challenge, web)}` : this.#basic;
+    return this.#authorization;
+  }
+
+  async #fetchToken(challenge: string, { access, signal }: WebOptions): Promise<string> {
     const fields = Array.from(challenge.matchAll(/(\w+)="([^"]*)"/g), ([, name, value]) => [name, value]);
     const { realm = "", service, scope } = Object.fromEntries(fields);
     const url = new URL(realm);
@@ -109,14 +142,14 @@ export class Login {
     const deadline = AbortSignal.any([signal, AbortSignal.timeout(STALL_MS)]);
     const request = await startRequest(url, routeOf(access), {
       method: "GET",
-      headers: this.#basic,
+      headers: this.#basic ? { authorization: this.#basic } : {},
       signal: deadline,
     });
     const response = await responseTo(request.end(), TOKEN_BYTES_MAX);
     const { token, access_token: other } = parseJsonObject(await text(response)) ?? {};
     if (response.statusCode !== 200)
       throw new Error(`the login was refused with HTTP ${response.statusCode}`);
-    this.#token = String(token ?? other);
+    return String(token ?? other);
   }
 }
 
@@ -129,7 +162,7 @@ function findSiteLogin({ protocol, hostname, pathname }: URL, access: WebOptions
   const { broker, site, password } = access ?? {};
   const isOwn =
     broker && protocol === "https:" && hostname === new URL(broker).hostname && pathname.startsWith("/v2/");
-  return isOwn && password ? new Login(`${site}:${password}`) : null;
+  return isOwn && password ? Login.basic(`${site}:${password}`) : null;
 }
 
 /** Only a body counts as progress, because a server can pad the rest of a response without end. */
@@ -140,7 +173,9 @@ function sendUnlessStalled(request: ClientRequest, body: Readable | undefined): 
     bytes += length;
   };
   const timer = setInterval(() => {
-    if (bytes < PROGRESS_BYTES) (response ?? request).destroy(new Error("the transfer has stalled"));
+    // Bytes that nobody has read show that the reader is the slow side, as it is when many downloads share a low rate.
+    const unread = response?.readableLength ?? 0;
+    if (bytes + unread < PROGRESS_BYTES) (response ?? request).destroy(new Error("the transfer has stalled"));
     bytes = 0;
   }, STALL_MS);
   request.once("close", () => clearInterval(timer));

@@ -87,6 +87,8 @@ export class SiteApps implements AppsLink {
   #listing: Promise<readonly AppSummary[]> | null = null;
   #input: AppsInput | null = null;
   #catalog: Catalog | null = null;
+  /** It has the registry's token, which saves each download two requests. */
+  #lastLogin: { readonly key: string; readonly login: Login } | null = null;
   #artifactKeys: readonly KeyObject[] = [];
   #sealingKeys: readonly KeyObject[] = [];
   #apps: readonly KnownApp[] = [];
@@ -457,8 +459,11 @@ export class SiteApps implements AppsLink {
 
   /** The login for an operator's own registry. Without one, the site uses its login for the broker. */
   get #login(): Login | undefined {
-    const login = this.#catalog?.login && this.#unseal(this.#catalog.login, REGISTRY_LOGIN);
-    return login ? new Login(login) : undefined;
+    const credentials = this.#catalog?.login && this.#unseal(this.#catalog.login, REGISTRY_LOGIN);
+    if (!credentials) return undefined;
+    const key = `${this.#catalog?.registry} ${credentials}`;
+    if (this.#lastLogin?.key !== key) this.#lastLogin = { key, login: new Login(credentials) };
+    return this.#lastLogin.login;
   }
 
   get #peers(): ReadonlyMap<string, NodeApps> {
