@@ -8,7 +8,7 @@ import { readAtMost } from "../../platform/async/read-at-most.ts";
 import { fieldsOf, type JsonObject, parseJsonObject } from "../../platform/encoding/codec.ts";
 import { printable } from "../../platform/text/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { repositoryUrl } from "../../protocol/apps/catalog.ts";
+import { isDockerHub, repositoryUrl } from "../../protocol/apps/catalog.ts";
 import { type Blob, describeBlob, distinct } from "../../protocol/apps/release.ts";
 import type { BrokerUrl } from "../../protocol/link/broker-url.ts";
 import { Login, sendRequest, type WebOptions, type WebRequest } from "../../protocol/link/web.ts";
@@ -21,6 +21,7 @@ const EMPTY = Buffer.from("{}");
 const JSON_BYTES_MAX = 4 * 1024 * 1024;
 const ERROR_BYTES_MAX = 1024 * 1024;
 const MESSAGE_LENGTH_MAX = 500;
+const PRIVATE_ECR = /\.dkr[.-]ecr(?:-fips)?\.[\w-]+\.(?:amazonaws\.com(?:\.cn)?|on\.aws)$/;
 /** The repository of packages and systems, on the fleet's own server. */
 export const ARTIFACTS = "software/artifacts";
 
@@ -33,11 +34,23 @@ export interface Upload extends Blob {
 export function parseRegistry(text: string): { readonly registry: string; readonly login: string | null } {
   if (!isWebUrl(text))
     throw new UsageError("--registry must be a URL, such as https://registry.example/shop");
+  assertUsable(text);
   const { origin, pathname, username, password } = new URL(text);
   return {
     registry: origin + pathname,
     login: username ? decodeURIComponent(`${username}:${password}`) : null,
   };
+}
+
+/** Throws a `UsageError` if the registry cannot serve a fleet. */
+function assertUsable(registry: string): void {
+  const { hostname, pathname } = new URL(registry);
+  if (PRIVATE_ECR.test(hostname))
+    throw new UsageError(
+      "Amazon ECR cannot be a fleet's registry: its passwords expire after 12 hours, and the sites cannot renew them. Use another registry",
+    );
+  if (isDockerHub(registry) && pathname === "/")
+    throw new UsageError("The URL of Docker Hub must name your account, as in https://docker.io/ACCOUNT");
 }
 
 /**
@@ -48,7 +61,7 @@ export class Repository {
   readonly #url: string;
   readonly #web: WebOptions;
 
-  /** The fleet's own server takes the same `login` as its broker. Throws a `UsageError` if the fleet has no registry. */
+  /** The fleet's own server takes the same `login` as its broker. Throws a `UsageError` if the fleet has no usable registry. */
   constructor(
     fleet: Fleet,
     name: Parameters<typeof repositoryUrl>[1],
@@ -57,13 +70,16 @@ export class Repository {
   ) {
     if (fleet.registry === null)
       throw new UsageError(`This fleet has no registry. Put the URL of one into "registry" in ${FLEET_FILE}`);
+    assertUsable(fleet.registry);
     this.#url = repositoryUrl(fleet.registry, name);
     const access = {
       proxy: readConnectionOptions(connection).proxy,
       authorities: readBrokerCa(connection) ?? fleet.authorities,
     };
     const registryLogin =
-      fleet.hasServer && login ? Login.basic(`${login.user}:${login.password}`) : new Login(readOwnLogin(connection));
+      fleet.hasServer && login
+        ? Login.basic(`${login.user}:${login.password}`)
+        : new Login(readOwnLogin(connection));
     this.#web = { access, login: registryLogin, signal: new AbortController().signal };
   }
 

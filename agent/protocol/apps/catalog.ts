@@ -99,5 +99,13 @@ export function entryOf({ apps }: Catalog, app: string): CatalogEntry | undefine
 /** Returns the URL of a repository's endpoints in the OCI distribution API, with a slash at its end. */
 export function repositoryUrl(registry: string, repository: `${"apps" | "software"}/${string}`): string {
   const { origin, pathname } = new URL(registry);
-  return `${origin}/v2${pathname.replace(/\/$/, "")}/${repository}/`;
+  const path = `${pathname.replace(/\/$/, "")}/${repository}`;
+  if (!isDockerHub(registry)) return `${origin}/v2${path}/`;
+  // Docker Hub has only ACCOUNT/NAME. Other registries must keep the nested names, because older boxes look for their apps there.
+  const [, account, ...names] = path.split("/");
+  return `https://registry-1.docker.io/v2/${account}/${names.join("-")}/`;
+}
+
+export function isDockerHub(registry: string): boolean {
+  return /^(?:(?:index\.|registry-1\.)?docker\.io|registry\.hub\.docker\.com)$/.test(new URL(registry).host);
 }
