@@ -33,14 +33,24 @@ const OCI_NAMES = object({
   "org.opencontainers.image.ref.name": v.optional(v.string()),
   "io.containerd.image.name": v.optional(v.string()),
 });
-const OCI_INDEX = jsonText(
-  object({ manifests: v.array(object({ digest: v.string(), annotations: v.optional(OCI_NAMES) })) }),
-);
+const OCI_ENTRY = object({
+  mediaType: v.optional(v.string(), ""),
+  digest: v.string(),
+  size: v.optional(v.number()),
+  platform: v.optional(object({ os: v.string(), architecture: v.string() })),
+  annotations: v.optional(OCI_NAMES),
+});
+const OCI_INDEX = jsonText(object({ manifests: v.array(OCI_ENTRY) }));
+type OciEntry = Parsed<typeof OCI_ENTRY>;
 
-/** An image in a local archive. `source` is its name for skopeo. */
+/** An image in a local archive. */
 interface Archived {
+  readonly path: string;
   readonly names: readonly string[];
-  readonly source: string;
+  /** Its position in `manifest.json`, or its entry in `index.json`. */
+  readonly entry: number | OciEntry;
+  /** Those whose content is in the archive. Empty if only the image's own config can tell. */
+  readonly architectures: readonly string[];
 }
 
 export function pathOfBlob({ sha256 }: Blob): string {
@@ -66,12 +76,8 @@ export async function pinImages(
       await showWhile(() => `copying the image ${reference}`, copyImage(reference, archived, architectures)),
     );
   const used = [...references].map((reference) => normalize(reference).name);
-  const stray = archives.find(
-    (path) =>
-      !archived.some(
-        ({ source, names }) => source.includes(resolve(path)) && names.some((name) => used.includes(name)),
-      ),
-  );
+  const inUse = archived.filter(({ names }) => names.some((name) => used.includes(name)));
+  const stray = archives.find((file) => !inUse.some(({ path }) => path === resolve(file)));
   if (stray !== undefined)
     throw new UsageError(`No pod uses an image from ${stray}. Check the names and tags`);
   // The tag stays for people to read. Kubernetes ignores it beside a digest.
@@ -113,33 +119,48 @@ async function listArchive(relative: string): Promise<readonly Archived[]> {
   const path = resolve(relative);
   const refuse = (why: string) =>
     new UsageError(`${relative} is not an image archive (${why}). Create it with docker save or skopeo copy`);
-  const members = await runTool("tar", "-tf", path).catch((error: unknown) =>
+  const listing = await runTool("tar", "-tf", path).catch((error: unknown) =>
     Promise.reject(refuse(messageOf(error))),
   );
+  const members = new Map(listing.split(/\r?\n/).map((member) => [member.replace(/^\.\//, ""), member]));
   const read = async <Schema extends v.GenericSchema>(
     name: string,
     schema: Schema,
   ): Promise<Parsed<Schema> | null> => {
-    const member = members.split(/\r?\n/).find((each) => each.replace(/^\.\//, "") === name);
+    const member = members.get(name);
     if (member === undefined) return null;
     const text = await runTool("tar", "-xOf", path, member);
     return parse(schema, text, (faults) => refuse(`in ${name}, ${faults}`));
   };
+  const memberOf = ({ digest }: OciEntry): string => `blobs/${digest.replace(":", "/")}`;
+  const listArchitectures = async (entry: OciEntry): Promise<readonly string[]> => {
+    const nested = /index|list/.test(entry.mediaType) ? await read(memberOf(entry), OCI_INDEX) : null;
+    // An index also names the platforms that were never pulled.
+    const saved = (nested?.manifests ?? [entry]).filter((each) => members.has(memberOf(each)));
+    return saved.flatMap(({ platform }) => (platform?.os === "linux" ? platform.architecture : []));
+  };
   const docker = await read("manifest.json", DOCKER_MANIFEST);
-  if (docker !== null)
-    return docker.map(({ RepoTags }, nth) => ({
-      names: (RepoTags ?? []).map((tag) => normalize(tag).name),
-      source: `docker-archive:${path}:@${nth}`,
-    }));
   const index = await read("index.json", OCI_INDEX);
-  if (index === null) throw refuse("it has no manifest.json or index.json");
-  return index.manifests.flatMap(({ digest, annotations = {} }) => {
-    const own = annotations["org.opencontainers.image.ref.name"];
-    const given = annotations["io.containerd.image.name"] ?? own;
-    if (given === undefined) return [];
-    const { repository, name } = normalize(given);
-    return { names: [name, `${repository}@${digest}`], source: `oci-archive:${path}${own ? `:${own}` : ""}` };
-  });
+  if (docker === null && index === null) throw refuse("it has no manifest.json or index.json");
+  const indexed: Archived[] = [];
+  for (const entry of index?.manifests ?? [])
+    indexed.push({ path, names: namesOf(entry), entry, architectures: await listArchitectures(entry) });
+  // `docker save` writes both files, but its manifest.json has only one platform of each image.
+  const isMultiPlatform = new Set(indexed.flatMap(({ architectures }) => architectures)).size > 1;
+  if (docker === null || isMultiPlatform) return indexed;
+  return docker.map(({ RepoTags }, entry) => ({
+    path,
+    names: (RepoTags ?? []).map((tag) => normalize(tag).name),
+    entry,
+    architectures: [],
+  }));
+}
+
+function namesOf({ digest, annotations = {} }: OciEntry): readonly string[] {
+  const given = annotations["io.containerd.image.name"] ?? annotations["org.opencontainers.image.ref.name"];
+  if (given === undefined) return [];
+  const { repository, name } = normalize(given);
+  return [name, `${repository}@${digest}`];
 }
 
 async function copyImage(
@@ -148,17 +169,20 @@ async function copyImage(
   architectures: readonly string[],
 ): Promise<ReleaseImage> {
   const { repository, name } = normalize(reference);
-  const local = archived.flatMap(({ names, source }) => (names.includes(name) ? source : []));
+  const local = archived.filter(({ names }) => names.includes(name));
   const manifests: object[] = [];
   const blobs: Record<string, readonly Blob[]> = {};
   for (const arch of architectures) {
     const platform = { ...(PLATFORMS[arch] ?? { architecture: arch }), os: "linux" };
-    const found: string[] = [];
-    for (const source of local.length > 0 ? local : [`docker://${name}`]) {
+    const found = new Set<string>();
+    for (const source of local.length > 0 ? local : [name]) {
+      const listed = typeof source === "string" ? [] : source.architectures;
+      for (const architecture of listed) found.add(architecture);
+      if (listed.length > 0 && !listed.includes(platform.architecture)) continue;
       const copied = await copyPlatform(source, platform).catch((error: unknown) => {
         throw new UsageError(`Cannot copy the image ${reference} for ${arch}. ${messageOf(error)}`);
       });
-      found.push(copied.architecture);
+      found.add(copied.architecture);
       if (copied.architecture !== platform.architecture) continue;
       manifests.push({ ...copied.manifest, platform });
       blobs[arch] = copied.blobs;
@@ -166,7 +190,7 @@ async function copyImage(
     }
     if (blobs[arch] === undefined)
       throw new UsageError(
-        `The image ${reference} is for ${found.join(" and ")}, but the fleet has ${arch} boxes. Build it for linux/${platform.architecture}`,
+        `The image ${reference} is for ${[...found].join(" and ")}, but the fleet has ${arch} boxes. Build it for linux/${platform.architecture}`,
       );
   }
   const text = JSON.stringify({
@@ -179,8 +203,21 @@ async function copyImage(
   return { repository, index, blobs };
 }
 
+/** Returns skopeo's arguments for an image in an archive, or for one in a registry. It may unpack the archive into `directory`. */
+async function prepareSource(source: Archived | string, directory: string): Promise<readonly string[]> {
+  if (typeof source === "string") return [`docker://${source}`];
+  const { path, entry } = source;
+  if (typeof entry === "number") return [`docker-archive:${path}:@${entry}`];
+  // skopeo finds an entry only by its ref.name, where Docker puts just the tag, which images may share. So it gets an index with one entry.
+  const unpacked = join(directory, "unpacked");
+  await mkdir(unpacked, { recursive: true });
+  await runTool("tar", "-xf", path, "-C", unpacked);
+  await writeFile(join(directory, "index.json"), JSON.stringify({ schemaVersion: 2, manifests: [entry] }));
+  return [`--src-shared-blob-dir=${join(unpacked, "blobs")}`, `oci:${directory}`];
+}
+
 /** skopeo picks the platform from an index, but copies a single image whatever it is for. */
-async function copyPlatform(source: string, platform: NonNullable<(typeof PLATFORMS)[string]>) {
+async function copyPlatform(source: Archived | string, platform: NonNullable<(typeof PLATFORMS)[string]>) {
   await mkdir(blobsDirectory(), { recursive: true });
   // skopeo renames each blob from here, so this must be on the cache's file system.
   await using layout = await mkdtempDisposable(join(cacheDirectory(), "image-"));
@@ -197,7 +234,7 @@ async function copyPlatform(source: string, platform: NonNullable<(typeof PLATFO
     ...overrides,
     "--remove-signatures",
     `--dest-shared-blob-dir=${blobsDirectory()}`,
-    source,
+    ...(await prepareSource(source, join(layout.path, "source"))),
     `oci:${layout.path}:image`,
   );
   const toBlob = ({ digest, size }: Descriptor): Blob => ({
