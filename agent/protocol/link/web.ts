@@ -67,7 +67,7 @@ export async function sendRequest(
   const login = web.login ?? findSiteLogin(first, web.access) ?? new Login(null);
   let { authorization } = login;
   let hasAnswered = false;
-  for (let target = first, redirects = 0; redirects <= REDIRECTS_MAX; ) {
+  for (let target = first, redirects = 0; redirects <= REDIRECTS_MAX;) {
     if (!/^https?:$/.test(target.protocol)) throw new Error("the server redirects to another protocol");
     // A registry may redirect to a storage service, which must not get the login.
     const isFirst = target.origin === first.origin;

@@ -75,7 +75,9 @@ t.test("a registry gets a login only when it asks, and is not made to ask again"
 });
 
 t.test("a registry that asks for the password gets it, and its storage service does not", async (t) => {
-  const storage = await serve(t, ({ headers }, response) => response.end(headers.authorization ?? "no login"));
+  const storage = await serve(t, ({ headers }, response) =>
+    response.end(headers.authorization ?? "no login"),
+  );
   let requests = 0;
   const origin = await serve(t, ({ headers }, response) => {
     requests++;
@@ -90,7 +92,11 @@ t.test("a registry that asks for the password gets it, and its storage service d
   const login = new Login("ci:secret");
   t.equal(await countRequests(login, "200 no login"), 2);
   t.equal(await countRequests(login, "200 no login"), 1);
-  t.equal(await countRequests(Login.basic("ci:secret"), "200 no login"), 1, "the fleet's server need not ask");
+  t.equal(
+    await countRequests(Login.basic("ci:secret"), "200 no login"),
+    1,
+    "the fleet's server need not ask",
+  );
   t.equal(await countRequests(Login.basic("ci:wrong"), "401"), 1);
   t.equal(await countRequests(new Login(null), "401"), 1);
 });
