@@ -92,8 +92,8 @@
 # attempts from 1 to 1000000. (TRIVET_RESTART_ATTEMPT)
 #restart-attempt: 1
 
-# Bandwidth limit, in bytes per second, for downloading updates, and for backups. The value must be
-# a whole number of bytes from 1024 to 1073741824. (TRIVET_UPDATE_RATE)
+# Bandwidth limit, in bytes per second, for updates, apps and tables together, and for backups. The
+# value must be a whole number of bytes from 1024 to 1073741824. (TRIVET_UPDATE_RATE)
 #update-rate: 1048576
 
 # Directory with the public keys (*.pem) that may sign updates and channels. The value must be a
