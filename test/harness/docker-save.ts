@@ -22,6 +22,8 @@ interface SaveOptions {
   readonly saved: readonly string[];
   /** Those that an image's index names too, but that were never pulled. */
   readonly unsaved?: readonly string[];
+  /** Leaves out all indexes, as Docker did before version 25. */
+  readonly isLegacy?: boolean;
   readonly format?: keyof typeof MEDIA_TYPES;
 }
 
@@ -31,7 +33,7 @@ const encode = (json: object): Buffer => Buffer.from(JSON.stringify(json));
 
 /** Packs images as `docker save` does with containerd's image store. Each has the label `image`, with its name and architecture. */
 export async function saveImages(names: readonly string[], options: SaveOptions): Promise<Uint8Array> {
-  const { saved, unsaved = [], format = "oci" } = options;
+  const { saved, unsaved = [], format = "oci", isLegacy = false } = options;
   const types = MEDIA_TYPES[format];
   const files = new Map<string, Uint8Array>();
   const store = (mediaType: string, body: Uint8Array, isSaved = true) => {
@@ -66,10 +68,11 @@ export async function saveImages(names: readonly string[], options: SaveOptions)
       "org.opencontainers.image.ref.name": name.split(":")[1],
     };
     const index = encode({ schemaVersion: 2, mediaType: types.index, manifests });
-    indexes.push({ ...store(types.index, index), annotations });
+    indexes.push({ ...store(types.index, index, !isLegacy), annotations });
   }
-  files.set("index.json", encode({ schemaVersion: 2, manifests: indexes }));
   files.set("manifest.json", encode(legacy));
+  if (isLegacy) return pack(files);
+  files.set("index.json", encode({ schemaVersion: 2, manifests: indexes }));
   files.set("oci-layout", encode({ imageLayoutVersion: "1.0.0" }));
   return pack(files);
 }

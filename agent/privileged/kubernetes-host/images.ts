@@ -11,12 +11,14 @@ import { parseJsonObject } from "../../platform/encoding/codec.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { ARCHITECTURE } from "../../protocol/artifacts/artifact-policy.ts";
 import { isArchiveName } from "../../protocol/kubernetes/names.ts";
 import { listArchives } from "../../services/kubernetes/archives.ts";
 import { IMAGES_DIRECTORY, PAUSE_IMAGE, RUN_DIRECTORY } from "../../services/kubernetes/box-layout.ts";
 import { parseExportRequest } from "../../services/kubernetes/box-spec.ts";
 import { IMPORT_MS, type Image } from "../../services/kubernetes/host-client.ts";
 import { STATE_DIRECTORY } from "../../services/kubernetes/installation.ts";
+import { choosePlatform, OWN_PLATFORM } from "./image-platform.ts";
 import { requireTool, runTool } from "./run-tool.ts";
 
 export const CONTAINERD_SOCKET = `${RUN_DIRECTORY}/containerd/containerd.sock`;
@@ -35,7 +37,7 @@ const RETRY_S = 3_600;
 const PINNED = "io.cri-containerd.pinned";
 const CTR_FLAGS = ["--address", CONTAINERD_SOCKET, "--namespace", "k8s.io"];
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
-const ARCHITECTURES: Readonly<Record<string, string>> = { x64: "amd64" };
+const READ_BYTES = 1024 * 1024;
 
 /** The result of importing an archive: the names of its images, or the error and the box's uptime when the import failed. */
 type Outcome = { readonly names: readonly string[] } | { readonly fault: string; readonly atS: number };
@@ -52,11 +54,11 @@ export async function importImages(): Promise<void> {
     ...Object.entries(OWN_IMAGES).map(([name, build]) => ({
       stamp: name,
       path: name,
-      open: () => Readable.from(build(name)),
+      load: () => importArchive(() => Readable.from(build(name))),
     })),
     ...(await listArchives()).map(({ name, stamp }) => {
       const path = join(IMAGES_DIRECTORY, name);
-      return { stamp, path, open: () => openArchive(path) };
+      return { stamp, path, load: () => importFile(path) };
     }),
   ];
   const outcomes: Record<string, Outcome> = {};
@@ -66,11 +68,11 @@ export async function importImages(): Promise<void> {
       ? uptime() < outcome.atS + RETRY_S
       : outcome.names.every((name) => present.includes(name) && !renewed.has(name));
   const faults: string[] = [];
-  for (const { stamp, path, open } of sources) {
+  for (const { stamp, path, load } of sources) {
     const known = before[stamp];
     // The box's own images are small and needed by every pod, so a failure is retried at once.
     const isSettled = known && holds(known) && !("fault" in known && stamp in OWN_IMAGES);
-    const outcome = isSettled ? known : await toOutcome(importArchive(open));
+    const outcome = isSettled ? known : await toOutcome(load());
     outcomes[stamp] = outcome;
     if ("fault" in outcome)
       faults.push(`Cannot import ${path} (${outcome.fault}). Replace or remove the file.`);
@@ -161,7 +163,7 @@ function blobPath({ digest }: Descriptor): string {
 
 /** See `HostVerbs`. */
 export async function receiveImage(archive: Readable): Promise<void> {
-  await importArchive(() => archive);
+  await importArchive(() => archive, OWN_PLATFORM);
 }
 
 async function toOutcome(importing: Promise<readonly string[]>): Promise<Outcome> {
@@ -186,7 +188,7 @@ export async function addArchive(name: unknown): Promise<void> {
  * `importImages` a second import. It is left out if another archive is newer, because that archive must then be imported again to win.
  */
 async function adoptArchive(hidden: string, name: string): Promise<void> {
-  const names = await importArchive(() => openArchive(hidden, name));
+  const names = await importFile(hidden);
   await rename(hidden, join(IMAGES_DIRECTORY, name));
   const newest = (await listArchives()).at(-1);
   if (newest?.name === name) await writeOutcomes({ ...(await readOutcomes()), [newest.stamp]: { names } });
@@ -201,9 +203,14 @@ export async function ctr(args: readonly string[]): Promise<readonly string[]> {
 /** A tar stream, or the path of a tar file, which `ctr` reads faster by itself than through a pipe. */
 type Tar = Readable | string;
 
-function openArchive(path: string, name = path): Tar {
-  // The callback can ignore errors, since the returned stream emits them too.
-  return name.endsWith("gz") ? pipeline(createReadStream(path), createGunzip(), () => undefined) : path;
+async function importFile(path: string): Promise<readonly string[]> {
+  const isGzipped = path.endsWith("gz");
+  const read = (): Readable => {
+    const file = createReadStream(path, { highWaterMark: READ_BYTES });
+    // The callback can ignore errors, since the returned stream emits them too.
+    return isGzipped ? pipeline(file, createGunzip({ chunkSize: READ_BYTES }), () => undefined) : file;
+  };
+  return importArchive(() => (isGzipped ? read() : path), await choosePlatform(read()));
 }
 
 /**
@@ -245,12 +252,12 @@ function isId(name: string): boolean {
 }
 
 /** Imports an archive, and resolves with the names of its images, by tag and by digest, once they are durable. */
-async function importArchive(open: () => Tar): Promise<readonly string[]> {
+async function importArchive(open: () => Tar, flags: readonly string[] = []): Promise<readonly string[]> {
   await undoUnsyncedImport();
   await dropPartialImports();
   await replaceFileAt(UNSYNCED_FILE, JSON.stringify((await listImages()).map(({ digest }) => digest)));
   await syncDirectory(STATE_DIRECTORY);
-  const names = await runImport(open)
+  const names = await runImport(open, flags)
     .then(addDigestNames)
     .finally(async () => {
       await runTool("sync", ["--file-system", STATE_DIRECTORY], "", IMPORT_MS);
@@ -264,12 +271,13 @@ async function importArchive(open: () => Tar): Promise<readonly string[]> {
  * Resolves with the names of the imported images. Without `--local`, containerd 2 prints only a progress display, which cuts the names
  * short. containerd 1.6 lacks the flag.
  */
-async function runImport(open: () => Tar): Promise<readonly string[]> {
+async function runImport(open: () => Tar, flags: readonly string[]): Promise<readonly string[]> {
   const help = await ctr(["images", "import", "--help"]);
-  const flags = help.some((line) => line.includes("--local")) ? ["--local"] : [];
+  const local = help.some((line) => line.includes("--local")) ? ["--local"] : [];
   const tar = open();
   const [file, input] = typeof tar === "string" ? [tar, ""] : ["-", tar];
-  const printed = await runTool("ctr", [...CTR_FLAGS, "images", "import", ...flags, file], input, IMPORT_MS);
+  const args = [...CTR_FLAGS, "images", "import", ...local, ...flags, file];
+  const printed = await runTool("ctr", args, input, IMPORT_MS);
   return printed.split("\n").flatMap((line) => /^unpacking (\S+)/.exec(line)?.[1] ?? []);
 }
 
@@ -309,7 +317,7 @@ async function* boxImage(name: string): AsyncIterable<Uint8Array> {
 /** Packs an image in the format of `docker save`. The output is deterministic, so nothing is rewritten after a reboot. */
 function packImage(name: string, layer: Uint8Array, settings: object): Promise<Uint8Array> {
   const config = {
-    architecture: ARCHITECTURES[process.arch] ?? process.arch,
+    architecture: ARCHITECTURE,
     os: "linux",
     config: settings,
     rootfs: { type: "layers", diff_ids: [`sha256:${createHash("sha256").update(layer).digest("hex")}`] },
