@@ -38,6 +38,7 @@ import { hashDocument } from "../../protocol/reports/report-format.ts";
 import type { AppMessage, AppSummary, AppsInput, AppsLink } from "../fleet/apps-link.ts";
 import { CATALOG, FLEET_OBJECTS } from "../fleet/store/fleet-objects.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
+import type { DownloadLimits } from "../update/download-limits.ts";
 import { AppController } from "./site/app-controller.ts";
 import { APP_KIND, TIMEOUT_MS } from "./site/app-record.ts";
 import { type AppState, parseState, revisionOf, type SiteApp } from "./site/app-state.ts";
@@ -57,6 +58,7 @@ export interface SiteAppsOptions extends Context {
   readonly clusterId: () => string | null;
   readonly dataPath: string;
   readonly settings: Pick<Settings, "artifactKeys" | "updateBytesPerS">;
+  readonly downloadLimits: DownloadLimits;
   readonly objects: ObjectsService;
   readonly sql: SqlService;
   readonly access: AppAccess;
@@ -85,6 +87,8 @@ export class SiteApps implements AppsLink {
   #listing: Promise<readonly AppSummary[]> | null = null;
   #input: AppsInput | null = null;
   #catalog: Catalog | null = null;
+  /** It has the registry's token, which saves each download two requests. */
+  #lastLogin: { readonly key: string; readonly login: Login } | null = null;
   #artifactKeys: readonly KeyObject[] = [];
   #sealingKeys: readonly KeyObject[] = [];
   #apps: readonly KnownApp[] = [];
@@ -455,8 +459,11 @@ export class SiteApps implements AppsLink {
 
   /** The login for an operator's own registry. Without one, the site uses its login for the broker. */
   get #login(): Login | undefined {
-    const login = this.#catalog?.login && this.#unseal(this.#catalog.login, REGISTRY_LOGIN);
-    return login ? new Login(login) : undefined;
+    const credentials = this.#catalog?.login && this.#unseal(this.#catalog.login, REGISTRY_LOGIN);
+    if (!credentials) return undefined;
+    const key = `${this.#catalog?.registry} ${credentials}`;
+    if (this.#lastLogin?.key !== key) this.#lastLogin = { key, login: new Login(credentials) };
+    return this.#lastLogin.login;
   }
 
   get #peers(): ReadonlyMap<string, NodeApps> {
