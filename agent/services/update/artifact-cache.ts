@@ -186,7 +186,10 @@ export class ArtifactCache {
     await retry({ clock, signal: web.signal }, backoff, () =>
       this.#append(entry, this.#readFromWeb(entry, web)).catch((error: unknown) => {
         const { bytes } = this.#get(entry.sha256);
-        if (bytes > most + PROGRESS_BYTES) [triesLeft, most] = [TRIES_MAX, bytes];
+        if (bytes > most + PROGRESS_BYTES) {
+          triesLeft = TRIES_MAX;
+          most = bytes;
+        }
         if (--triesLeft === 0 || !isTrivetError(error, "download-failed")) throw error;
         return AGAIN;
       }),

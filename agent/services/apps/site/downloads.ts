@@ -184,7 +184,8 @@ export class Downloads {
       if (isTrivetError(reason, "release-failed")) job.release = reason;
       if (job.cancel.signal.aborted) return;
       logger.log("warn", "Cannot fetch a release.", { release: job.id.number, reason });
-      [job.fault, job.dueMs] = [messageOf(reason), clock.nowMs() + job.backoff.nextMs()];
+      job.fault = messageOf(reason);
+      job.dueMs = clock.nowMs() + job.backoff.nextMs();
     }
   }
 
