@@ -164,8 +164,8 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore {
    * Writes all applied user data to `path`, as a standard SQLite database or SQL script. The file is verified and synced, but its directory
    * entry is not synced. Other work continues meanwhile.
    *
-   * Rejects with any error of `openSnapshot`, with `no-backup-space` or `backup-failed`, or with `store-busy` if an older snapshot is being
-   * sent to another node. No file is left at `path` after an error.
+   * Rejects with any error of `openSnapshot`, with `no-backup-space` or `backup-failed`, or with `store-busy` if an older snapshot stays
+   * in use. No file is left at `path` after an error.
    */
   backUp(path: string, options: BackupOptions): Promise<void>;
   readonly baseline: Baseline;
@@ -176,7 +176,7 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore {
   rowsHashAt(index: number): RowsHash | null;
   /** Makes `index` the baseline, because the hash there has proved right. Rejects like `checkpoint`. */
   confirmRows(index: number): Promise<void>;
-  /** Like `openSnapshot`, but rejects with `store-busy` unless the snapshot includes everything applied so far. Waits while the rows are being hashed. */
+  /** Like `openSnapshot`, but the snapshot has everything applied so far. Waits for readers of an older one, or rejects with `store-busy`. */
   openCurrentSnapshot(): Promise<StoreSnapshot>;
   /**
    * Finishes pending work, commits, and closes the files. Idempotent. Work that is unfinished after `CLOSE_TIMEOUT_MS` rejects with

@@ -1,5 +1,6 @@
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
+import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { HASH_ROWS } from "../../../agent/core/store/command.ts";
 import { transfer } from "../../harness/store/copy-snapshot.ts";
@@ -152,3 +153,16 @@ t.test(
     t.not(node.store.rowsHashAt(index), null);
   },
 );
+
+t.test("a backup waits until an earlier backup has let go of its older snapshot", async (t) => {
+  const node = await createNode(t);
+  await node.execute(SCHEMA);
+  const older = await node.store.openSnapshot();
+  await node.execute(["DELETE FROM t"]);
+  const [snapshot] = await Promise.all([
+    node.store.openCurrentSnapshot(),
+    delay(300).then(() => older.close()),
+  ]);
+  t.equal(snapshot.position.index, node.store.applied.index);
+  await snapshot.close();
+});

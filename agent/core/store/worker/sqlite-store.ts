@@ -1,6 +1,7 @@
 import { access, stat } from "node:fs/promises";
 import { join } from "node:path";
 import type { Context } from "../../../platform/async/context.ts";
+import { AGAIN, retry } from "../../../platform/async/retry.ts";
 import { Scope } from "../../../platform/async/scope.ts";
 import type { Directory } from "../../../platform/files/directory.ts";
 import { NodeDirectory } from "../../../platform/files/node-directory.ts";
@@ -54,6 +55,10 @@ import { StoreView } from "./store-view.ts";
 import { WorkerDraft } from "./worker-draft.ts";
 import { type Call, WorkerSupervisor } from "./worker-supervisor.ts";
 import { runFileThread, storeWorkerUrl } from "./worker-thread.ts";
+
+/** How long a backup waits for the readers of an older snapshot. The site starts backups by itself, for example after each restore. */
+const OLDER_SNAPSHOT_MS = 30_000;
+const OLDER_SNAPSHOT_POLL_MS = 100;
 
 interface SqliteStoreOptions extends Pick<Context, "clock" | "logger"> {
   /** Must exist, and the caller must hold its lock. */
@@ -271,13 +276,18 @@ class SqliteStore extends StoreView implements Store {
   async openCurrentSnapshot(): Promise<StoreSnapshot> {
     await this.#rows.idle;
     const { index } = this.applied;
-    const snapshot = await this.openSnapshot();
-    if (snapshot.position.index >= index) return snapshot;
-    await snapshot.close();
-    throw new TrivetError(
-      "store-busy",
-      "An older snapshot is still being sent to another node. Try again later, or use another node.",
-    );
+    const { clock } = this.#options;
+    const endMs = clock.nowMs() + OLDER_SNAPSHOT_MS;
+    return retry({ clock }, OLDER_SNAPSHOT_POLL_MS, async () => {
+      const snapshot = await this.openSnapshot();
+      if (snapshot.position.index >= index) return snapshot;
+      await snapshot.close();
+      if (clock.nowMs() < endMs) return AGAIN;
+      throw new TrivetError(
+        "store-busy",
+        "A backup or another node is still reading an older snapshot. Try again later, or use another node.",
+      );
+    });
   }
 
   async backUp(
