@@ -122,6 +122,7 @@ export async function keepImages(names: unknown): Promise<readonly Image[]> {
 interface Descriptor {
   readonly mediaType: string;
   readonly digest: string;
+  readonly platform?: { readonly architecture: string };
 }
 
 /** See `HostVerbs`. */
@@ -148,13 +149,17 @@ export async function exportImage(argument: unknown): Promise<Readable> {
   ]);
 }
 
-/** Returns the paths of a blob and of all blobs that it refers to. Skips missing blobs, such as those for other architectures. */
+/** Returns the paths of a blob and of all blobs that it refers to. Skips missing blobs. */
 async function findBlobs(descriptor: Descriptor): Promise<readonly string[]> {
   const path = blobPath(descriptor);
   if (!existsSync(path)) return [];
   if (!/manifest|index/.test(descriptor.mediaType)) return [path];
   const { manifests = [], config = [], layers = [] } = JSON.parse(await readFile(path, "utf8"));
-  return [path, ...(await Promise.all([manifests, config, layers].flat().map(findBlobs))).flat()];
+  // An import leaves other platforms' blobs to containerd's garbage collector, which could delete one while it is being sent.
+  const own = manifests.filter(
+    ({ platform }: Descriptor) => (platform?.architecture ?? ARCHITECTURE) === ARCHITECTURE,
+  );
+  return [path, ...(await Promise.all([own, config, layers].flat().map(findBlobs))).flat()];
 }
 
 function blobPath({ digest }: Descriptor): string {

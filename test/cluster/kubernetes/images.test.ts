@@ -69,6 +69,16 @@ t.test("an image for several platforms is imported and shared", async (t) => {
   t.ok((await listComplete()).includes("docker.io/library/till:1"));
 });
 
+t.test("a shared image has no blobs of other platforms, which containerd may be deleting", async (t) => {
+  const path = join(RUN_DIRECTORY, "menu.tar");
+  await writeFile(path, await saveImages(["menu:1"], { saved: ["riscv64", ARCHITECTURE] }));
+  await ctr(["images", "import", "--local", "--all-platforms", "--no-unpack", path]);
+  const layout = await buffer(
+    await openHost("export-image", { name: "docker.io/library/menu:1", omitted: [] }),
+  );
+  t.strictSame(layout.toString().match(/(?<="image":"menu:1 )\w+/g), [ARCHITECTURE]);
+});
+
 t.test("a 32-bit image without an index is imported and shared", async (t) => {
   await importArchive("old.tar", await saveImages(["old:1"], { saved: [NARROW], isLegacy: true }));
   await share("docker.io/library/old:1");
