@@ -79,16 +79,22 @@ t.test("the lint rejects packed lines, and accepts the forms that do real work",
   const packed = [
     "const [a, b] = [x, y];",
     "let [c, d]: [number, number] = [1, 2];",
+    "[c, d] = [x, y];",
     "run({ ...{ a, b }, c });",
     "run([...[a, b], c]);",
     "run(Object(found).code);",
   ];
   const plain = [
     "const [first, second] = [...found];",
-    "[c, d] = [d, c];",
+    "[c, d] = found;",
     "run({ ...(isOn && { a }), c });",
     "run([...[a, b].map(String), c]);",
     "run(Object.keys(found));",
   ];
   t.strictSame(await findRejected([...plain, ...packed]), packed);
+});
+
+t.test("the lint rejects a string that a browser would have to evaluate again and again", async (t) => {
+  const strings = ['await page.waitForFunction("isDone");', "await page.waitForFunction(`isDone`);"];
+  t.strictSame(await findRejected([...strings, 'await page.waitForFunction(() => a === "b");']), strings);
 });
