@@ -108,7 +108,7 @@ async function verifyAtStart(chain: readonly X509Certificate[], authorities: str
       "chain.pem",
       "chain.pem",
     ];
-    await runProgram("openssl", args, { cwd, timeoutMs: OPENSSL_MS });
+    await runProgram("openssl", args, { cwd, timeoutMs: OPENSSL_MS, stopSignal: "SIGKILL" });
     return null;
   } catch (error) {
     const stderr = error instanceof ProgramError ? error.stderr : "";

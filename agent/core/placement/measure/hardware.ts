@@ -59,6 +59,7 @@ export async function describeHardware(
   try {
     const stdout = await runProgram(process.execPath, [PROGRAM, ...parts], {
       timeoutMs: DEADLINE_MS,
+      stopSignal: "SIGKILL",
       signal,
     });
     return stdout.split("\n", parts.length);

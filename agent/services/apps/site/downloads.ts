@@ -214,7 +214,7 @@ export class Downloads {
       if (isShared()) return;
       const present = await callHost("list-blobs", null);
       const missing = distinct(blobs).filter(({ sha256 }) => !present.includes(sha256));
-      // Some of an image's layers are of no use, so none is fetched unless all fit.
+      // An image is useless without all of its layers, so none is fetched unless all fit.
       using _space = await this.#cache.reserve(missing);
       const fetched = await Promise.allSettled(missing.map((blob) => this.#fetch(job, blob)));
       const files = fetched.map((result, nth) => {
