@@ -23,7 +23,15 @@ const THINK_MS = 300;
 const STALL_MS = 6_000;
 const TIMEOUT_MS = 8_000;
 const RECOVERED_MS_MAX = 60_000;
-const RATES = { plain: 0.25, batch: 0.25, rollback: 0.1, stall: 0.005, death: 0.005, roam: 0.2 };
+const RATES = {
+  plain: 0.25,
+  batch: 0.25,
+  report: 0.25,
+  rollback: 0.1,
+  stall: 0.005,
+  death: 0.005,
+  roam: 0.2,
+};
 
 type Outcome = ListTransaction["outcome"];
 
@@ -35,7 +43,7 @@ interface Session {
 }
 
 /**
- * Clients append to lists and read them, in interactive transactions, in batches and in plain statements. Some stall, and some die. Meanwhile leaders
+ * Clients append to lists and read them, in interactive and read-only transactions, in batches and in plain statements. Some stall, and some die. Meanwhile leaders
  * crash, hang and are cut off, and packets are lost. The history must be strictly serializable, and transactions must work again in the end.
  * Resolves with the failure, or null.
  */
@@ -134,16 +142,17 @@ class TransactionRun {
 
   async #runRandom(session: Session): Promise<Outcome> {
     const random = this.#random;
+    const isReport = random.isTrue(RATES.report);
     const step = (): Promise<void> => {
       const key = `${random.below(KEYS)}`;
-      return random.isTrue(0.5) ? this.#append(session, key) : this.#read(session, key);
+      return !isReport && random.isTrue(0.5) ? this.#append(session, key) : this.#read(session, key);
     };
     if (random.isTrue(RATES.plain)) return outcomeOf(step());
     if (random.isTrue(RATES.batch)) return outcomeOf(this.#runBatch(session));
-    await this.#control(session, "BEGIN");
+    await this.#control(session, isReport ? "BEGIN TRANSACTION READONLY" : "BEGIN");
     for (let left = 1 + random.below(4); left > 0; left--) {
       await step();
-      await this.#pause(random.isTrue(RATES.stall) ? STALL_MS : 10);
+      await this.#pause(random.isTrue(RATES.stall) ? STALL_MS : isReport ? THINK_MS : 10);
     }
     if (random.isTrue(RATES.death)) return "aborted";
     if (!random.isTrue(RATES.rollback)) return this.#commit(session);

@@ -16,7 +16,8 @@ export interface Ticket {
 /**
  * A request about an interactive transaction. Each is safe to send again, also to another leader.
  *
- * - `begin` waits for the write lock, and runs the first statements. `client` tells programs apart, so that they can take turns.
+ * - `begin` waits for the write lock, and runs the first statements. `client` tells programs apart, so that they can take turns. A
+ *   transaction that `isReadOnly` needs no lock, and ends with `rollback`.
  * - `run` runs more statements. As in `begin`, `key` is unique to the request, so the leader can tell that it was sent again.
  * - `commit` has one result. The node that sends it again must give it the same `session` as before.
  * - `rollback` has no result.

@@ -75,6 +75,14 @@ export interface Draft {
   close(): void;
 }
 
+/** The user's data and the time as of one moment, while writes continue. */
+export interface ReadView {
+  /** Like `Store.query`. Also rejects with `store-busy` once the data of that moment is gone, for example after a restore. */
+  query(query: Query, timeoutMs: number): Promise<QueryResponse>;
+  /** Also cancels the running queries. Idempotent. */
+  close(): void;
+}
+
 export interface DryRunResult {
   /** The number of writes, counted from the start of the first batch, that passed the dry run and may enter the log. */
   readonly passed: number;
@@ -136,9 +144,11 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore {
   apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]>;
   /**
    * Queries the applied state. Rejects with `query-timeout` after `timeoutMs`, `store-busy` if too many queries are queued,
-   * `query-failed` if this node cannot run the query (out of memory), or an error from `runQuery`.
+   * `query-failed` if this node cannot run the query (out of memory), or an error from `runQuery`. A slow query holds up no other call.
    */
   query(query: Query, options: StoreQueryOptions): Promise<QueryResponse>;
+  /** The view has all entries that `apply` has been given so far. Each open view adds to the work of a checkpoint, so limit their number. */
+  openReadView(): ReadView;
   /**
    * Runs batches, with at least one write in all, against the applied state as `apply` would, and rolls them back. A write that causes an
    * SQL error still passes, because that error is a normal result. The run ends early after a slow or large write, so that a write never fails

@@ -19,6 +19,7 @@ import type {
   StoreEntry,
 } from "./data/types.ts";
 import type { PageFinding, ScrubbedSlice } from "./engine/page-guard.ts";
+import type { PageSnapshot, SnapshotHandle } from "./engine/page-snapshot.ts";
 import type { DryRunLimit, Store } from "./store.ts";
 
 /**
@@ -30,7 +31,10 @@ export interface WorkerMethods {
   ping(): void;
   /** Applies the entries, skipping any that are already applied. The results arrive in `applied` events. */
   apply(entries: PackedEntries): void;
-  query(query: Query): QueryResponse;
+  /** Returns null if the query was interrupted, because it is slow. */
+  query(query: Query, view: ViewPoint | null): QueryResponse | null;
+  /** Commits, and takes a snapshot of `app.db`. */
+  takeSnapshot(handle: SnapshotHandle): PageSnapshot;
   readState(request: StateRequest): StateResponse;
   hasResponse(session: SessionGuard, timeMs: number): boolean;
   dryRun(options: DryRun): void;
@@ -69,6 +73,15 @@ export function callFailed(method: Method, reason: string): TrivetError {
     "query-failed",
     `The ${isRead(method) ? "query" : "write"} failed: ${reason}. Nothing was changed. Simplify the SQL, or check this node's memory and disk.`,
   );
+}
+
+/**
+ * What a query of a `ReadView` sees. Entries can overtake a query, so only the worker knows whether the snapshot has been taken by then. If
+ * it has not, the live database is still the same.
+ */
+export interface ViewPoint {
+  readonly snapshotId: number;
+  readonly timeMs: number;
 }
 
 /** See `Store.dryRun`. */
@@ -144,6 +157,7 @@ export type WorkerEvent =
       readonly pinnedAt: LogPosition | null;
       readonly hasOutgrownPin: boolean;
     }
+  | { readonly kind: "snapshot"; readonly snapshot: PageSnapshot }
   | { readonly kind: "found"; readonly findings: readonly PageFinding[] }
   /** A statement has ended SQLite's transaction. The next worker must use the result in `known` instead of running the statement again. */
   | { readonly kind: "transaction-lost"; readonly known: KnownResult };
@@ -181,6 +195,8 @@ export interface Recovery {
   readonly knownResults: readonly KnownResult[];
   /** The log position at which the files are pinned, or null if they are not pinned. */
   readonly pinnedAt: LogPosition | null;
+  /** The snapshots that reports may still be reading. */
+  readonly snapshots: readonly PageSnapshot[];
 }
 
 export interface WorkerOptions extends Recovery {

@@ -8,13 +8,16 @@ const AMPLE_BYTES = 512 * MIB;
 const SHARE_MIN = 1 / 5;
 
 /** The memory of the box, or the limit of the agent's control group if that is less. */
-const LIMIT_BYTES = Math.min(totalmem(), process.constrainedMemory() || Number.POSITIVE_INFINITY);
+export const MEMORY_LIMIT_BYTES = Math.min(
+  totalmem(),
+  process.constrainedMemory() || Number.POSITIVE_INFINITY,
+);
 
 /**
  * Scales a memory limit down on a small box, so that a request is refused before the kernel kills the agent. Do not use this for
  * limits that affect the result of a log entry, because those must be equal on all nodes.
  */
 export function fitToMemory(bytesMax: number): number {
-  const share = (LIMIT_BYTES - BASE_BYTES) / (AMPLE_BYTES - BASE_BYTES);
+  const share = (MEMORY_LIMIT_BYTES - BASE_BYTES) / (AMPLE_BYTES - BASE_BYTES);
   return Math.floor(bytesMax * Math.min(1, Math.max(SHARE_MIN, share)));
 }

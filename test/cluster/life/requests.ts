@@ -220,12 +220,12 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
     },
   );
 
-  await t.test("a slow query is cancelled rather than blocking writes for long", async (t) => {
+  await t.test("a slow query blocks no write, and runs until its own timeout", async (t) => {
     const leader = await cluster.untilLed();
-    const query = leader.post("/db/query?level=none&timeout=60s", JSON.stringify([ENDLESS_QUERY]));
+    const query = leader.post("/db/query?level=none&timeout=2s", JSON.stringify([ENDLESS_QUERY]));
     const write = await leader.execute([["INSERT INTO kept VALUES (?, ?)", 102, "meanwhile"]]);
     t.match(write, { status: 200, results: [{ rows_affected: 1 }] });
-    t.match(await query, { status: 504, code: "query-timeout", error: /blocking other writes/ });
+    t.match(await query, { status: 504, code: "query-timeout", error: /timed out after (1\d{3}|2000) ms/ });
   });
 
   await t.test("a clean stop of the leader fails no write", async (t) => {

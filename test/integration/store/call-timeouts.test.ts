@@ -1,49 +1,32 @@
 import { t } from "tap";
-import {
-  READ_BLOCKING_MS_MIN,
-  READ_BLOCKING_SHARE,
-  WRITE_WAIT_MS_MAX,
-} from "../../../agent/core/store/data/limits.ts";
+import { QUERY_EVICTION_MS, SLOW_CALL_MS } from "../../../agent/core/store/data/limits.ts";
 import { runQuery } from "../../harness/store/query.ts";
-import { entry, StoreNode, statement } from "../../harness/store/store-node.ts";
+import { ENDLESS, entry, StoreNode, statement } from "../../harness/store/store-node.ts";
 import { DEADLINE_MS } from "../../harness/until.ts";
 import { QueryClock } from "./query-clock.ts";
 
-t.test("a series of endless queries blocks writes for less time with each query", async (t) => {
-  const clock = new QueryClock();
-  const node = await StoreNode.create({ clock });
-  t.teardown(() => node.remove());
-  const { store } = node;
-  const ask = (sql: string): Promise<unknown> =>
-    runQuery(store, [statement(sql)], { timeoutMs: DEADLINE_MS });
-  await store.apply([entry(1, ["CREATE TABLE t (a)"])]);
-  let index = 2;
-  let isOver = false;
-  const write = async (): Promise<void> => {
-    while (!isOver) await store.apply([entry(index++, ["INSERT INTO t VALUES (1)"])]);
-  };
-  const writing = write();
-  const waitedMs: number[] = [];
-  for (let nth = 0; nth < 3; nth++) {
-    const endless = `WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT sum(x) AS a${nth} FROM c`;
-    const { message } = await clock.during(store, ask(endless)).then(
-      () => new Error("it has ended"),
-      (error: Error) => error,
-    );
-    waitedMs.push(Number(/blocking other writes for (\d+) ms/.exec(message)?.[1]));
-    // Reads are now paused. Let the pause pass.
-    clock.advance(READ_BLOCKING_MS_MIN / READ_BLOCKING_SHARE);
-  }
-  await ask("SELECT a FROM t");
-  isOver = true;
-  await writing;
-  const [first = 0, ...others] = waitedMs;
-  t.ok(first >= WRITE_WAIT_MS_MAX, `${first} ms`);
-  t.ok(
-    others.every((ms) => ms >= READ_BLOCKING_MS_MIN && ms < WRITE_WAIT_MS_MAX),
-    others.join(),
-  );
-});
+t.test(
+  "a query that cannot be interrupted holds up a write briefly, and not at all the next time",
+  async (t) => {
+    const clock = new QueryClock();
+    const node = await StoreNode.create({ clock });
+    t.teardown(() => node.remove());
+    const { store } = node;
+    await node.execute(["CREATE TABLE t (a)"]);
+    const caller = new AbortController();
+    const ask = () => runQuery(store, [ENDLESS], { timeoutMs: DEADLINE_MS, signal: caller.signal });
+    const startMs = clock.nowMs();
+    const first = t.rejects(ask(), { code: "query-timeout" });
+    await clock.during(store, node.execute(["INSERT INTO t VALUES (1)"]));
+    const waitedMs = Math.round(clock.nowMs() - startMs);
+    t.ok(waitedMs <= QUERY_EVICTION_MS.contended + 2 * SLOW_CALL_MS, `${waitedMs} ms`);
+    const second = t.rejects(ask(), { code: "query-timeout" });
+    // The clock stands still now, so nothing would evict the query.
+    t.match(await node.execute(["INSERT INTO t VALUES (2)"]), [{ rowsAffected: 1 }]);
+    caller.abort();
+    await Promise.all([first, second]);
+  },
+);
 
 t.test(
   "a write overtakes queries that are queued in the worker, and they all get their own result",

@@ -267,15 +267,27 @@ t.test("dryRun() of a batch", async (t) => {
   });
 });
 
-t.test("dryRun() waits for an endless query no longer than an entry would", async (t) => {
+t.test("dryRun() does not wait for the end of an endless query", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  const query = t.rejects(node.rows(ENDLESS.sql), {
-    code: "query-timeout",
-    message: /blocking other writes/,
-  });
+  const query = t.rejects(node.rows(ENDLESS.sql), { code: "store-closed" });
   await t.resolves(node.dryRun(["CREATE TABLE t (a)"]));
+  await node.store.close();
   await query;
+});
+
+t.test("dryRun() is not blamed for the time in which the process was frozen", async (t) => {
+  const clock = new QueryClock();
+  const node = await StoreNode.create({ clock });
+  t.teardown(() => node.remove());
+  await node.execute(["CREATE TABLE t (a)"]);
+  const dryRun = node.dryRun([ENDLESS_WRITE], { timeoutMs: 5_000, blockedMs: () => 8_000 });
+  await clock.tick(node.store);
+  clock.jump(8_000);
+  await t.rejects(clock.during(node.store, dryRun), {
+    code: "store-busy",
+    message: /was not running.*Try again/,
+  });
 });
 
 t.test("dryRun() of expressions that cost far more than their text", async (t) => {

@@ -37,6 +37,7 @@ import type {
   Draft,
   DryRunOptions,
   DryRunResult,
+  ReadView,
   SchemaTraits,
   Store,
   StoreQueryOptions,
@@ -155,6 +156,20 @@ export class ModelStore implements Store {
     const keys = parseStatements(json).map((statement) => operationOf(statement).key);
     const read = () => keys.map((key) => rowsOf(this.#files.app.read(key)));
     return this.#work.do("read", read, timeoutMs);
+  }
+
+  openReadView(): ReadView {
+    const values = this.#work.do("change", () => new Map(this.#files.app.state.values));
+    // The view's queries report a store that has ended.
+    values.catch(() => undefined);
+    return {
+      query: async ({ json }, timeoutMs) => {
+        const frozen = await values;
+        const keys = parseStatements(json).map((statement) => operationOf(statement).key);
+        return this.#work.do("read", () => keys.map((key) => rowsOf(frozen.get(key) ?? null)), timeoutMs);
+      },
+      close: () => undefined,
+    };
   }
 
   /** The seeds decide where the run ends early, and where it fails. */

@@ -20,7 +20,14 @@ export const TRANSACTION_MUTATIONS: readonly Mutation[] = [
   {
     name: "begin a transaction without confirming the leadership",
     file,
-    find: "await deadline.race(reads.confirmLeadership(), notLeader);",
+    find: "deadline.race(reads.confirmLeadership(), notLeader);",
+    replace: "Promise.resolve(void reads);",
+    seeds: 600,
+  },
+  {
+    name: "begin a read-only transaction without a read index",
+    file: "core/replica/member/read-only-transactions.ts",
+    find: "await reads.waitApplied(await deadline.race(reads.readIndex(), notLeader), deadline.remainingMs);",
     replace: "void reads;",
     seeds: 600,
   },

@@ -28,16 +28,21 @@ export function takeWhile(
   return pieces.slice(from, end);
 }
 
-/** Returns the statements between the BEGIN at `from` and its COMMIT, if they only read and write rows, and one of them writes. Otherwise null. */
-export function findWholeTransaction(pieces: readonly Piece[], from: number): readonly Piece[] | null {
+/** A transaction whose statements have all arrived. */
+export interface WholeTransaction {
+  /** The statements between BEGIN and COMMIT. */
+  readonly body: readonly Piece[];
+  readonly writes: boolean;
+}
+
+/** Returns the transaction that begins at `from`, if its COMMIT is there too, and it only reads and writes rows. Otherwise null. */
+export function findWholeTransaction(pieces: readonly Piece[], from: number): WholeTransaction | null {
   const [begin, ...body] = takeWhile(pieces, from, handlesRows);
-  const isFramed =
-    begin?.control?.kind === "begin" &&
-    !begin.control.isReadOnly &&
-    pieces[from + 1 + body.length]?.control?.kind === "commit";
-  return isFramed && body.length <= WHOLE_STATEMENTS_MAX && body.some(({ check }) => isWrite(check))
-    ? body
-    : null;
+  if (begin?.control?.kind !== "begin" || pieces[from + 1 + body.length]?.control?.kind !== "commit")
+    return null;
+  const writes = body.some(({ check }) => isWrite(check));
+  const fits = writes ? !begin.control.isReadOnly && body.length <= WHOLE_STATEMENTS_MAX : body.length > 0;
+  return fits ? { body, writes } : null;
 }
 
 function handlesRows({ check }: Piece): boolean {

@@ -40,7 +40,7 @@ import {
   type TransactionState,
 } from "./connection-state.ts";
 import { countAfter, mayReadRowid, restoreColumnNames, withCounters } from "./counters.ts";
-import { findWholeTransaction, type Piece, takeWhile, toPiece } from "./piece.ts";
+import { findWholeTransaction, type Piece, takeWhile, toPiece, type WholeTransaction } from "./piece.ts";
 
 interface SqlConnectionOptions {
   readonly sql: SqlService;
@@ -153,7 +153,7 @@ export class SqlConnection {
     if (followsFailedCommit && first.control?.kind === "rollback") return [NOTHING_CHANGED];
     const isBegin = first.control?.kind === "begin";
     const whole = isBegin && this.#isFresh ? findWholeTransaction(pieces, from) : null;
-    const committed = whole && (await this.#commitWhole(whole));
+    const committed = whole && (await this.#runWhole(whole));
     if (committed !== null) return committed;
     if (first.control !== null) return [await this.#control(first.control)];
     const local = this.#runLocally(first);
@@ -163,30 +163,26 @@ export class SqlConnection {
     const change = parseColumnChange(first.statement.sql);
     if (change !== null) return [await changeColumn(this, change)];
     if (transaction !== null) return this.#runWithin(transaction, takeWhile(pieces, from, mayShareStep));
-    if (!isWrite(first.check)) return this.#query(first);
+    if (!isWrite(first.check)) return this.#query([first], this.#options.level);
     const group = new CommitGroup(first.statement.sql, this.#pragmas.includes("foreign_keys"));
     const grouped = takeWhile(pieces, from, ({ statement }) => group.add(statement.sql));
     const lastWrite = grouped.findLastIndex(({ check }) => isWrite(check));
     return this.#write(grouped.slice(0, lastWrite + 1), group);
   }
 
-  /** True if the connection may write, and is like the one with which the store begins each write. */
+  /** True if the connection is like the one with which the store begins each request. */
   get #isFresh(): boolean {
-    const hasState = this.#transaction !== null || this.#pragmas.length > 0 || this.#counters !== undefined;
-    return !hasState && !this.#options.isReader;
+    return this.#transaction === null && this.#pragmas.length === 0 && this.#counters === undefined;
   }
 
   /**
-   * A transaction that arrives whole needs no lock across round trips, so it goes as one plain write, which can share a log entry. Resolves
-   * with the results from its BEGIN on. Resolves with null if it has changed nothing and must run step by step: a failed statement leaves a
-   * transaction open, and a query may return more than a write.
+   * A transaction that arrives whole needs no lock across round trips. It goes as one query, or as one plain write, which can share a log entry.
+   * Resolves with the results from its BEGIN on. Resolves with null if it has changed nothing and must run step by step: a failed statement
+   * leaves a transaction open, and each step may return as much as a whole request.
    */
-  async #commitWhole(body: readonly Piece[]): Promise<CommandResult | null> {
-    const { sql, admitWrite, longTimeoutMs: timeoutMs } = this.#options;
+  async #runWhole({ body, writes }: WholeTransaction): Promise<CommandResult | null> {
     try {
-      admitWrite();
-      const options = { transaction: true, mustFitSession: true, timeoutMs };
-      const results = await sql.execute(this.#statementsOf(body, false), options);
+      const results = await (writes ? this.#commitWhole(body) : this.#query(body));
       return results.some(({ kind }) => kind === "error")
         ? null
         : [NOTHING_CHANGED, ...results, NOTHING_CHANGED];
@@ -195,10 +191,20 @@ export class SqlConnection {
       const { outcome } = errorTraits(error.code);
       // An expensive write would only hold up the others a second time.
       if (outcome === "refused" && error.code !== "too-expensive") return null;
-      if (outcome === "unknown") this.#hasFailedCommit = true;
+      if (writes && outcome === "unknown") this.#hasFailedCommit = true;
       else this.#begin({ isReadOnly: false, isImplicit: false }).failure = error.message;
-      return [NOTHING_CHANGED, ...asResults(withFollowers(error, body.length))];
+      return [NOTHING_CHANGED, ...asResults(withFollowers(error, writes ? body.length : 0))];
     }
+  }
+
+  #commitWhole(body: readonly Piece[]): Promise<CommandResult> {
+    const { sql, admitWrite, longTimeoutMs: timeoutMs } = this.#options;
+    admitWrite();
+    return sql.execute(this.#statementsOf(body, false), {
+      transaction: true,
+      mustFitSession: true,
+      timeoutMs,
+    });
   }
 
   /** Finds out whether the last rowid is 0. See `Counters.doubtfulTable`. */
@@ -256,9 +262,9 @@ export class SqlConnection {
     return withoutPrefix(results, prefix);
   }
 
-  async #query(piece: Piece): Promise<CommandResult> {
-    const { sql, queryTimeoutMs: timeoutMs, level = "linearizable" } = this.#options;
-    const json = formatStatements(this.#statementsOf([piece], false));
+  async #query(pieces: readonly Piece[], level: ReadLevel = "linearizable"): Promise<CommandResult> {
+    const { sql, queryTimeoutMs: timeoutMs } = this.#options;
+    const json = formatStatements(this.#statementsOf(pieces, false));
     try {
       return (await sql.query({ json, format: null }, { level, timeoutMs })) as CommandResult;
     } catch (cause) {
@@ -294,23 +300,21 @@ export class SqlConnection {
 
   /** Runs statements at the leader. */
   async #step(transaction: TransactionState, given: readonly SqlStatement[]): Promise<CommandResult> {
-    const { sql, client, isReader, createKey } = this.#options;
+    const { sql, client, isReader, createKey, queryTimeoutMs } = this.#options;
     const { ticket, failure } = transaction;
     if (failure !== null) throw new TrivetError("transaction-aborted", failure);
     const prefix = ticket === null ? this.#heldPragmas : [];
     const statements = [...prefix, ...given];
+    const isReadOnly = isReader || transaction.isReadOnly;
+    const timeoutMs = isReadOnly
+      ? queryTimeoutMs
+      : this.#timeoutMs(ticket === null || transaction.isMigration);
     try {
       const response = await sql.transact(
         ticket === null
-          ? {
-              kind: "begin",
-              key: createKey(),
-              client,
-              isReadOnly: isReader || transaction.isReadOnly,
-              statements,
-            }
+          ? { kind: "begin", key: createKey(), client, isReadOnly, statements }
           : { kind: "run", key: createKey(), ticket, statements },
-        { timeoutMs: this.#timeoutMs(ticket === null || transaction.isMigration) },
+        { timeoutMs },
       );
       transaction.ticket = response.ticket;
       return withoutPrefix(response.results, prefix);

@@ -67,6 +67,8 @@ interface ProposeOptions {
   readonly term?: number;
   /** Is updated when the command enters the log. */
   readonly progress?: Progress | undefined;
+  /** See `Request`. */
+  readonly testedAt?: number | undefined;
 }
 
 /** A command that is waiting to enter the log. */
@@ -75,6 +77,8 @@ interface Request<Kind = Submission> {
   /** The command may enter the log only before `deadline`, and only during `term`. */
   readonly deadline: Deadline;
   readonly term: number;
+  /** The index of the log at which the command has passed the equivalent of a dry run. That counts while the log ends there. */
+  readonly testedAt?: number | undefined;
 }
 
 type SqlRequest = Request<Batch<SqlProposal>>;
@@ -177,13 +181,13 @@ export class Proposer {
   async propose(
     proposal: Submission,
     deadline: Deadline,
-    { term = this.#options.consensus.raft.term, progress }: ProposeOptions = {},
+    { term = this.#options.consensus.raft.term, progress, testedAt }: ProposeOptions = {},
   ): Promise<Applied> {
     if (this.#proposals.size + this.#queue.size >= WAITING_MAX) throw overloaded();
     this.#assertLeads(term);
     const refusal = this.#refusalOfAll();
     if (refusal !== null) throw refusal;
-    const request = { proposal, deadline, term };
+    const request = { proposal, deadline, term, testedAt };
     const session = sessionOf(proposal);
     const { applied } = await (session === null ? this.#enter(request) : this.#enterOnce(request, session));
     if (progress !== undefined) progress.mayBeApplied = true;
@@ -494,6 +498,7 @@ export class Proposer {
     const { bytesMax, mayGrow } = this.#diskLimit();
     const hasSpace = mayGrow && bytesMax >= WRITTEN_BYTES_MAX;
     if (!hasSpace || !isSchemaFinal(consensus.raft, appliedIndex(), this.#schemaIndex)) return true;
+    if (request.testedAt === consensus.raft.lastIndex) return false;
     return (
       request.proposal.writes.reduce((sum, write) => sum + insertedBytesMax(write, store), 0) >
       WRITTEN_BYTES_MAX

@@ -4,7 +4,7 @@ import { requestBytes } from "../../store/data/result-budget.ts";
 import { ResultsDigest } from "../../store/data/results-digest.ts";
 import type { CommandResult, DraftStatement, SqlStatement, Stamp } from "../../store/data/types.ts";
 import { checkRequest } from "../../store/sql/request-check.ts";
-import { readSqlShape } from "../../store/sql/sql-shape.ts";
+import { COUNTED_VERBS, readSqlShape } from "../../store/sql/sql-shape.ts";
 import { isLogged } from "../../store/sql/transaction-sql.ts";
 import { readWriteTraits, type WriteTraits } from "../../store/sql/write-traits.ts";
 import type { Draft } from "../../store/store.ts";
@@ -59,6 +59,11 @@ export class Recording {
     const statements = this.#draft.logged;
     const traits = this.#traits;
     return { kind: "sql", session: null, transaction: true, statements, transcript, traits };
+  }
+
+  /** True if the statements so far only change rows. A dry run of such statements would check nothing that the draft has not. */
+  get changesOnlyRows(): boolean {
+    return this.#traits.every(({ verb }) => COUNTED_VERBS.has(verb));
   }
 
   get hasChangedSchema(): boolean {

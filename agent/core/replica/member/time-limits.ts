@@ -2,9 +2,9 @@ import { LRUCache } from "lru-cache";
 import { INDIVISIBLE_DRY_RUN_MS } from "./dry-run-rules.ts";
 
 /** While another writer waits, a transaction may be open for this long. A running statement may add `WRITE_WAIT_MS_MAX`. */
-const CONTENDED_MS_MAX = { write: 4_000, read: 1_000 };
+const CONTENDED_MS_MAX = 4_000;
 /** The limit while nobody waits. It is long enough for a person at a prompt. */
-const OPEN_MS_MAX = 300_000;
+export const OPEN_MS_MAX = 300_000;
 /**
  * For `STALL_MEMORY_MS` after a client has run into `CONTENDED_MS_MAX`, it may keep other writers waiting only this long between two requests.
  * So it cannot hold the lock most of the time, and its healthy transactions are not affected.
@@ -16,7 +16,6 @@ const CLIENTS_KEPT = 256;
 /** What the limits of a transaction depend on. Times are on the monotonic clock. */
 export interface Timing {
   readonly client: string;
-  readonly isReadOnly: boolean;
   /** When it got the write lock. */
   readonly sinceMs: number;
   /** When the leader finished its last request. */
@@ -32,10 +31,10 @@ export class TimeLimits {
 
   /** Returns the time that the transaction has left, or the reason why it must be rolled back. */
   check(
-    { client, isReadOnly, sinceMs, respondedMs, migratedMs }: Timing,
+    { client, sinceMs, respondedMs, migratedMs }: Timing,
     { nowMs, isContended }: { readonly nowMs: number; readonly isContended: boolean },
   ): { readonly leftMs: number } | { readonly reason: string } {
-    const limitMs = isContended ? CONTENDED_MS_MAX[isReadOnly ? "read" : "write"] : OPEN_MS_MAX;
+    const limitMs = isContended ? CONTENDED_MS_MAX : OPEN_MS_MAX;
     const leftMs = sinceMs + limitMs + Math.min(migratedMs, INDIVISIBLE_DRY_RUN_MS) - nowMs;
     const when = isContended ? " while other writers were waiting" : "";
     if (leftMs <= 0) {

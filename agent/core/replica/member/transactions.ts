@@ -3,9 +3,9 @@ import type { Context } from "../../../platform/async/context.ts";
 import type { Timeout } from "../../../platform/async/scope.ts";
 import { errorTraits } from "../../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
-import { WRITE_WAIT_MS_MAX } from "../../store/data/limits.ts";
+import { SLOW_CALL_MS, WRITE_WAIT_MS_MAX } from "../../store/data/limits.ts";
 import { errorResult } from "../../store/data/statement-error.ts";
-import type { CommandResult, SessionGuard } from "../../store/data/types.ts";
+import type { CommandResult, SessionGuard, Stamp } from "../../store/data/types.ts";
 import { isStoreEnded, type Store } from "../../store/store.ts";
 import type { Deadline } from "../deadline.ts";
 import { BARRIER } from "../proposal.ts";
@@ -16,8 +16,10 @@ import { DRY_RUN_MS, INDIVISIBLE_DRY_RUN_MS, writtenBytesMax } from "./dry-run-r
 import type { IndexReads } from "./index-reads.ts";
 import type { Applied } from "./proposals.ts";
 import type { Proposer } from "./proposer.ts";
+import { ReadOnlyTransactions } from "./read-only-transactions.ts";
 import { type CheckedStatement, checkStep, kindOf, Recording, takeOneKind } from "./recording.ts";
 import { TimeLimits, type Timing } from "./time-limits.ts";
+import { aborted, leaderChanged, outOfOrder } from "./transaction-errors.ts";
 import type { WriteLock } from "./write-lock.ts";
 
 /** Each transaction that waits for the lock holds one of the bus's request slots, and most of those must stay free. */
@@ -27,14 +29,14 @@ const ENDED_KEPT = 1024;
 /** The log is searched in pieces of this size. */
 const SEARCHED_BYTES = 256 * 1024;
 
-interface TransactionsOptions extends Pick<Context, "scope" | "clock"> {
-  readonly log: ReadLog;
+interface TransactionsOptions extends Pick<Context, "scope" | "clock" | "random"> {
+  readonly log: ReadLog & { readonly lastIndex: number };
   readonly proposer: Pick<
     Proposer,
     "propose" | "leads" | "term" | "settled" | "stampWhenSettled" | "dryRunLimit"
   >;
-  readonly reads: Pick<IndexReads, "confirmLeadership">;
-  readonly store: Pick<Store, "openDraft" | "dataBytes">;
+  readonly reads: Pick<IndexReads, "confirmLeadership" | "readIndex" | "waitApplied">;
+  readonly store: Pick<Store, "openDraft" | "openReadView" | "dataBytes">;
   readonly lock: WriteLock;
   /** Called when `isMigrating` has become false. */
   readonly onMigrated: () => void;
@@ -48,6 +50,8 @@ interface Owner extends Timing {
   readonly recording: Recording;
   /** True if it has changed the schema, or is running a statement that may. */
   isMigration: boolean;
+  /** How long its statements have run. */
+  ranMs: number;
   /** True while the leader works on it, as opposed to waiting for the client. */
   isBusy: boolean;
   /** The number of requests so far, and the key and the response of the last one, in case that is sent again. */
@@ -62,12 +66,13 @@ interface Owner extends Timing {
  * take the write lock -> wait until the log is applied -> run each statement in a draft -> propose them all as one write -> release the lock
  *
  * While a transaction owns the lock, no other SQL write enters the log, so its reads stay valid. It exists only in this leader's memory, and
- * is aborted when the term changes. Its first step confirms the leadership as a linearizable read does, so a transaction that only reads is
- * strictly serializable without a commit.
+ * is aborted when the term changes. The leadership is confirmed before its first step, so its reads are strictly serializable even without a
+ * commit. Transactions that cannot write go to `ReadOnlyTransactions` instead.
  */
 export class Transactions {
   readonly #options: TransactionsOptions;
   readonly #timeout: Timeout;
+  readonly #readOnly: ReadOnlyTransactions;
   #owner: Owner | null = null;
   /** The first steps that have no response yet, by their key. */
   readonly #beginning = new Map<string, Promise<TransactionResponse>>();
@@ -78,6 +83,7 @@ export class Transactions {
   constructor(options: TransactionsOptions) {
     this.#options = options;
     this.#timeout = options.scope.timeout();
+    this.#readOnly = new ReadOnlyTransactions(options);
     options.scope.defer(() => this.#abort(this.#owner, leaderChanged()));
   }
 
@@ -97,6 +103,7 @@ export class Transactions {
     if (!this.#options.proposer.leads()) throw notLeader();
     if (request.kind === "begin") return this.#beginOnce(request, deadline);
     const { ticket } = request;
+    if (this.#readOnly.has(ticket)) return this.#readOnly.continue(request, deadline);
     if (request.kind === "commit")
       return { ticket, results: await this.#commit(ticket, request.session, deadline) };
     const owner = this.#find(ticket);
@@ -115,6 +122,7 @@ export class Transactions {
 
   /** Call this when this member may have lost leadership. */
   progressed(): void {
+    this.#readOnly.progressed();
     const owner = this.#owner;
     if (owner !== null && !this.#options.proposer.leads(owner.term)) this.#abort(owner, leaderChanged());
   }
@@ -132,25 +140,22 @@ export class Transactions {
     const known = this.#beginning.get(key) ?? (this.#owner?.key === key ? this.#owner.response : null);
     if (known !== null) return known;
     if (this.#beginning.size >= WAITING_MAX) throw tooManyWaiting();
-    const response = this.#begin(request, deadline).finally(() => this.#beginning.delete(key));
+    const begun = request.isReadOnly
+      ? this.#readOnly.begin(request, deadline)
+      : this.#begin(request, deadline);
+    const response = begun.finally(() => this.#beginning.delete(key));
     this.#beginning.set(key, response);
     return response;
   }
 
   async #begin(
-    { key, client, isReadOnly, statements }: TransactionRequest & { kind: "begin" },
+    { key, client, statements }: TransactionRequest & { kind: "begin" },
     deadline: Deadline,
   ): Promise<TransactionResponse> {
-    const { proposer, reads, store, lock, clock, log } = this.#options;
+    const { proposer, store, clock, log } = this.#options;
     const step = checkStep(statements);
     const { term } = proposer;
-    await deadline.race(reads.confirmLeadership(), notLeader);
-    if (!proposer.leads(term)) throw notLeader();
-    await lock.acquire(client, deadline, this.#enforceLimits);
-    const stamp = await proposer.stampWhenSettled(term, deadline).catch((error: unknown) => {
-      lock.release();
-      throw error;
-    });
+    const stamp = await this.#takeLock(client, term, deadline);
     const id = Buffer.from(stamp.seed).toString("hex");
     const nowMs = clock.nowMs();
     this.#owner = {
@@ -159,11 +164,11 @@ export class Transactions {
       term,
       recording: new Recording(store.openDraft(stamp), stamp),
       client,
-      isReadOnly,
       sinceMs: nowMs,
       respondedMs: nowMs,
       migratedMs: 0,
       isMigration: false,
+      ranMs: 0,
       isBusy: false,
       steps: 0,
       key,
@@ -173,6 +178,25 @@ export class Transactions {
     return this.#step(this.#owner, deadline, () => step).catch((error: unknown) => {
       throw proposer.leads(term) ? error : notLeader();
     });
+  }
+
+  /** Resolves once the caller owns the lock, the log is applied, and a quorum has acknowledged this leader since the call. */
+  async #takeLock(client: string, term: number, deadline: Deadline): Promise<Stamp> {
+    const { proposer, reads, lock, log } = this.#options;
+    const confirm = (): Promise<void> => deadline.race(reads.confirmLeadership(), notLeader);
+    const { lastIndex } = log;
+    // A transaction that waits for another usually sees that one's entry commit, which proves as much as a heartbeat.
+    const isBehindOthers = lock.isWanted;
+    if (!isBehindOthers) await confirm();
+    if (!proposer.leads(term)) throw notLeader();
+    await lock.acquire(client, deadline, this.#enforceLimits);
+    try {
+      if (isBehindOthers && log.commitIndex <= lastIndex) await confirm();
+      return await proposer.stampWhenSettled(term, deadline);
+    } catch (error) {
+      lock.release();
+      throw error;
+    }
   }
 
   #step(
@@ -200,6 +224,7 @@ export class Transactions {
       } finally {
         owner.isBusy = false;
         owner.respondedMs = clock.nowMs();
+        owner.ranMs += owner.respondedMs - startMs;
         if (owner.isMigration) {
           owner.isMigration = owner.recording.hasChangedSchema;
           if (owner.isMigration) owner.migratedMs += clock.nowMs() - startMs;
@@ -254,10 +279,12 @@ export class Transactions {
   async #propose(owner: Owner, session: SessionGuard | null, deadline: Deadline): Promise<CommandResult> {
     const { id, term, recording } = owner;
     const batch = { ...BARRIER, session, writes: [recording.proposal] };
+    // The draft has limited each step, but only a dry run limits the time of all together.
+    const testedAt = recording.changesOnlyRows && owner.ranMs < SLOW_CALL_MS ? owner.index : undefined;
     recording.close();
     try {
-      const results =
-        resultOf(await this.#options.proposer.propose(batch, deadline, { term })) ?? failure(leaderChanged());
+      const applied = await this.#options.proposer.propose(batch, deadline, { term, testedAt });
+      const results = resultOf(applied) ?? failure(leaderChanged());
       // If the sender's session has expired, the entry has done nothing. The sender tries again with a new session.
       if (results.some((result) => result.kind === "error" && isForgotten(result.code)))
         this.#ended.delete(id);
@@ -333,21 +360,6 @@ function mayBeInLog(log: ReadLog, { id, index }: Ticket): boolean {
 
 function failure({ code, message }: TrivetError): CommandResult {
   return [errorResult(code, message)];
-}
-
-function aborted(reason: string, advice = "Try again."): TrivetError {
-  return new TrivetError(
-    "transaction-aborted",
-    `The transaction was rolled back, because ${reason}. ${advice}`,
-  );
-}
-
-function leaderChanged(): TrivetError {
-  return aborted("the cluster's leader has changed");
-}
-
-function outOfOrder(): TrivetError {
-  return aborted("its requests arrived out of order");
 }
 
 function sentBefore(): TrivetError {

@@ -1,8 +1,9 @@
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
 import type { Clock, Timer } from "../../../platform/clock.ts";
-import { TrivetError } from "../../../platform/trivet-error.ts";
+import type { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
 import { msToEnter } from "./proposal-queue.ts";
+import { lockTimeout } from "./transaction-errors.ts";
 
 /** A transaction that keeps others waiting for less than this is not charged. A commit on a slow card takes about half as long. */
 const FREE_MS = 100;
@@ -178,11 +179,4 @@ export class WriteLock {
   #admitWrites(): void {
     for (const { admit } of this.#writes) admit();
   }
-}
-
-function lockTimeout(): TrivetError {
-  return new TrivetError(
-    "store-busy",
-    "Timed out waiting for other transactions to finish. Nothing was changed. Try again, or increase the timeout.",
-  );
 }

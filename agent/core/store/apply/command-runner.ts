@@ -15,6 +15,7 @@ import {
 } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { createSeededEntropy, type Entropy, registerRandomFunctions } from "../engine/random-functions.ts";
+import { atTime } from "../engine/sqlite-wasm.ts";
 import { hasScopedPragma, parseScopedPragma } from "../sql/pragma-check.ts";
 import { changesSchema, readSqlShape, readVerb } from "../sql/sql-shape.ts";
 import type { Capture } from "../stream/capture.ts";
@@ -105,16 +106,12 @@ export class CommandRunner {
 
   /** Returns a function that runs SQL with the time and the seed of `stamp`. Each of its calls continues the random numbers of the last. */
   stamped({ timeMs, seed }: Stamp): Stamped {
-    const systemNow = Date.now;
-    const now = () => timeMs;
     const entropy = createSeededEntropy(seed);
     return (run) => {
-      Date.now = now;
       this.#entropy = entropy;
       try {
-        return run();
+        return atTime(timeMs, run);
       } finally {
-        Date.now = systemNow;
         this.#entropy = randomBytes;
       }
     };

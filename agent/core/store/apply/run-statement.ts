@@ -13,8 +13,9 @@ import {
   type SqlValue,
   type StatementResult,
 } from "../data/types.ts";
-import type { CachedStatement, DatabaseFile } from "../engine/database-file.ts";
+import type { CachedStatement, OpenDatabase } from "../engine/database-file.ts";
 import { type PreparedStatement, type StorageClass, toNumberIfExact } from "../engine/prepared-statement.ts";
+import { atTime } from "../engine/sqlite-wasm.ts";
 import { parseDescribe } from "../sql/describe-sql.ts";
 import { encodeIfSmall } from "../sql/encode-results.ts";
 import { parseStatements } from "../sql/parse-statements.ts";
@@ -31,7 +32,7 @@ export interface RanStatement {
 
 /** Runs one statement to completion. Throws `SqliteError` or `StatementError`, and the caller decides what to roll back. */
 export function runStatement(
-  file: DatabaseFile,
+  file: OpenDatabase,
   statement: SqlStatement,
   budget: ResultBudget,
 ): RanStatement {
@@ -59,17 +60,17 @@ export function runStatement(
 }
 
 /** Runs a query. A failed statement gives an error result. Malformed or oversized requests and oversized results throw `StatementError`. */
-export function runQuery(file: DatabaseFile, { json, format }: Query): QueryResponse {
+export function runQuery(file: OpenDatabase, { json, format }: Query, timeMs: number): QueryResponse {
   const { inTransaction } = file.connection;
   const budget = new ResultBudget(QUERY_RESULT_LIMITS);
   try {
     const strings = parseStatements(json).map(splitString);
     const statements = strings.flat();
+    const run = (check: SqlCheck, nth: number): StatementResult =>
+      runRead(file, check, statements[nth]?.parameters ?? [], budget);
     const results = joinResults(
       strings,
-      checkRequest(statements).map((check, nth) =>
-        runRead(file, check, statements[nth]?.parameters ?? [], budget),
-      ),
+      atTime(timeMs, () => checkRequest(statements).map(run)),
     );
     invariant(file.connection.inTransaction === inTransaction, "a query has ended the open transaction");
     return (format && encodeIfSmall(results, format)) ?? results;
@@ -80,7 +81,7 @@ export function runQuery(file: DatabaseFile, { json, format }: Query): QueryResp
 
 /** Runs a statement unless its text shows that it might write. Toggling SQLite's `query_only` instead would recompile every statement. */
 export function runRead(
-  file: DatabaseFile,
+  file: OpenDatabase,
   check: SqlCheck,
   parameters: SqlParameters,
   budget: ResultBudget,
@@ -105,7 +106,7 @@ export function runRead(
 }
 
 /** Compiles a statement without running it, and returns its columns with no rows. */
-function describe(file: DatabaseFile, sql: string, budget: ResultBudget): StatementResult {
+function describe(file: OpenDatabase, sql: string, budget: ResultBudget): StatementResult {
   // The caller has checked the text only as an EXPLAIN, and SQLite applies some PRAGMAs as soon as it compiles them.
   const check = checkStatement(sql);
   if (!check.ok || check.isScopedPragma || check.result !== null) return NOTHING_CHANGED;
@@ -117,7 +118,7 @@ function describe(file: DatabaseFile, sql: string, budget: ResultBudget): Statem
   });
 }
 
-function readDeclaredTypes(file: DatabaseFile, statement: CachedStatement): RowDetails["declaredTypes"] {
+function readDeclaredTypes(file: OpenDatabase, statement: CachedStatement): RowDetails["declaredTypes"] {
   return statement.isExplain ? [] : file.internals.declaredTypes(statement.prepared);
 }
 

@@ -10,7 +10,7 @@ import { COMMIT_BYTES_MAX, COMMIT_ENTRIES_MAX, COMMIT_WRITTEN_BYTES_MAX } from "
 import { REPLACED_KEY } from "../data/replaced.ts";
 import type { PinnedState } from "../data/snapshot.ts";
 import { StatementError } from "../data/statement-error.ts";
-import { TIME_ZONE, TIME_ZONE_KEY, UTC } from "../data/time-zone.ts";
+import { TIME_ZONE_KEY } from "../data/time-zone.ts";
 import {
   type Baseline,
   type Command,
@@ -30,6 +30,7 @@ import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { entryBytes, type KnownResult, type StoreState, type WorkerOptions } from "../worker-protocol.ts";
 import { APP_SCHEMA, AppFile } from "./app-file.ts";
 import { openBaseline, saveBaseline } from "./baseline.ts";
+import { readTimeZone } from "./read-time-zone.ts";
 import { readSchemaTraits } from "./schema-traits.ts";
 import { STATE_SCHEMA, StateFile } from "./state-file.ts";
 
@@ -68,7 +69,7 @@ export class StateMachine {
 
   constructor(
     wasm: SqliteWasm,
-    options: Pick<WorkerOptions, "directory" | "knownResults" | "isFirst" | "pinnedAt">,
+    options: Pick<WorkerOptions, "directory" | "knownResults" | "isFirst" | "pinnedAt" | "snapshots">,
   ) {
     this.#wasm = wasm;
     const internals = findEngineInternals(wasm);
@@ -76,7 +77,9 @@ export class StateMachine {
     this.#directory = directory;
     const open = (name: string, cacheKib: number, schema: readonly string[]) => {
       const path = join(directory, name);
-      return new DatabaseFile(wasm, internals, { path, cacheKib, schema, mayBeDamaged: options.isFirst });
+      const snapshots = options.snapshots.filter(({ databasePath }) => databasePath === path);
+      const mayBeDamaged = options.isFirst;
+      return new DatabaseFile(wasm, internals, { path, cacheKib, schema, mayBeDamaged, snapshots });
     };
     removeRestored(directory);
     this.#openApp = (name) => new AppFile(open(name, APP_CACHE_KIB, APP_SCHEMA), directory);
@@ -323,8 +326,7 @@ export class StateMachine {
   }
 
   #readTimeZone(): void {
-    const body = this.app.file.readMeta("time_zone");
-    this.#wasm.timeZone = body instanceof Uint8Array ? TIME_ZONE.decode(body) : UTC;
+    this.#wasm.timeZone = readTimeZone(this.app.file.connection);
   }
 
   /** Switches to `restored.db`, and rolls this entry back in the old file. `SqliteStore.apply` has already ended any open snapshot. */

@@ -1,6 +1,6 @@
 /** All limits of the store. Sizes are in bytes and times in milliseconds. */
 
-import { fitToMemory } from "../../../platform/process/memory-limit.ts";
+import { fitToMemory, MEMORY_LIMIT_BYTES } from "../../../platform/process/memory-limit.ts";
 
 /** Statements in one command or query request. */
 export const STATEMENTS_MAX = 4096;
@@ -148,10 +148,22 @@ export const DISK_FULL_RETRY_MS = 1_000;
 /** How long `close` waits for pending work before it terminates the worker. The Raft log replays anything uncommitted. */
 export const CLOSE_TIMEOUT_MS = 5_000;
 /**
- * How long entries wait for a running query or dry run before that query or dry run is cancelled. Writes are acknowledged only once they
- * are applied, so one slow reader would otherwise block all writers.
+ * How long writes wait for a dry run before that is cancelled. Writes are acknowledged only once they are applied, so one slow client would
+ * otherwise block all others.
  */
 export const WRITE_WAIT_MS_MAX = 1_000;
+/** A query leaves the store's thread after this long, depending on whether another call waits. It then starts again as a report. */
+export const QUERY_STAY_MS = { contended: 20, alone: 500 };
+/**
+ * The same for a query that cannot be interrupted. The thread must then be replaced, which takes about as long as the first of these. That
+ * one counts the time for which writes have waited.
+ */
+export const QUERY_EVICTION_MS = { contended: 300, alone: 1_000 };
+/** Further reports wait for a thread. Each may use `QUERY_MEMORY_MAX`, so a second one needs a box of 1 GB. */
+export const REPORT_THREADS_MAX = MEMORY_LIMIT_BYTES >= 896 * 1024 * 1024 ? 2 : 1;
+export const REPORT_THREAD_IDLE_MS = 10_000;
+/** A report's snapshot ends once checkpoints have overwritten this many of its pages (64 MiB). */
+export const PRESERVED_PAGES_MAX = 16_384;
 /** The largest share of time for which queries may block writes, so that back-to-back queries cannot starve them. */
 export const READ_BLOCKING_SHARE = 0.1;
 /** Queries share a time budget for blocking writes, which refills over time. No query starts while less than this is left. */

@@ -86,6 +86,7 @@ export class SqliteError extends Error {
 export const SQLITE_OK = 0;
 export const SQLITE_ERROR = 1;
 export const SQLITE_NOMEM = 7;
+export const SQLITE_INTERRUPT = 9;
 const SQLITE_IOERR = 10;
 export const SQLITE_CORRUPT = 11;
 export const SQLITE_FULL = 13;

@@ -14,6 +14,7 @@ import { changesSchema, readVerb } from "../sql/sql-shape.ts";
 import { isCheckedAtOpen, requireIntact } from "./database-check.ts";
 import type { EngineInternals } from "./engine-internals.ts";
 import { PageGuard } from "./page-guard.ts";
+import { type PageSnapshot, PageSnapshots, type SnapshotHandle } from "./page-snapshot.ts";
 import type { PreparedStatement } from "./prepared-statement.ts";
 import { SqliteConnection } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
@@ -60,6 +61,7 @@ export class DatabaseFile {
   readonly statements: StatementCache;
   /** Detects corruption of the file on disk. */
   readonly pages: PageGuard;
+  readonly snapshots: PageSnapshots;
   /** The running hash of results. It is a latin1 string, because allocating a buffer for each hash would cost more than the hashing. */
   #digest: string;
   /** See `writeMetaLater`. */
@@ -81,6 +83,8 @@ export class DatabaseFile {
       readonly cacheKib: number;
       readonly schema: readonly string[];
       readonly mayBeDamaged: boolean;
+      /** The snapshots of this file that an earlier thread has taken. */
+      readonly snapshots?: readonly PageSnapshot[];
     },
   ) {
     this.internals = internals;
@@ -88,6 +92,7 @@ export class DatabaseFile {
     const lock = `${file.path}.lock`;
     if (existsSync(lock)) rmdirSync(lock);
     this.pages = new PageGuard(file.path);
+    this.snapshots = new PageSnapshots(file.path, file.snapshots ?? []);
     this.connection = new SqliteConnection(wasm, file.path);
     internals.setLimits(this.connection);
     this.connection.run(EXCLUSIVE);
@@ -198,10 +203,16 @@ export class DatabaseFile {
     return this.#pinnedFramesMax !== null && this.#walFrames() > this.#pinnedFramesMax;
   }
 
+  /** No transaction may be open. */
+  takeSnapshot(handle: SnapshotHandle): PageSnapshot {
+    return this.snapshots.take(handle, { pageCount: this.#pages(), walFrames: this.#walFrames() });
+  }
+
   /** Durably moves the committed pages from the WAL into the file. No transaction may be open. */
   checkpoint(): void {
     invariant(!this.isPinned, "the file is pinned: a checkpoint would change it");
     const frames = this.#walFrames();
+    this.snapshots.preserve({ pageCount: this.#pages(), walFrames: frames }, this.walBytesAffordable);
     if (frames > 0) this.pages.prepare(frames);
     const isBlocked = this.connection.readValue("PRAGMA wal_checkpoint(TRUNCATE)");
     invariant(isBlocked === 0, "a checkpoint is blocked although there is one connection");
@@ -292,6 +303,9 @@ function firstColumn(row: PreparedStatement): SqlValue {
   return row.readColumn(0);
 }
 
+/** What running a statement needs. */
+export type OpenDatabase = Pick<DatabaseFile, "connection" | "internals" | "statements">;
+
 export interface CachedStatement {
   readonly prepared: PreparedStatement;
   /** As in the statement's `SqlShape`. */
@@ -316,7 +330,7 @@ const CACHED_TEXT_MAX = 16 * 1024;
  * to the savepoint's size, so many small statements would take quadratic time.
  * A schema change clears the cache, because SQLite would otherwise recompile the statements without the journal.
  */
-class StatementCache {
+export class StatementCache {
   readonly #connection: SqliteConnection;
   readonly #internals: EngineInternals;
   readonly #statements = new LRUCache<string, CachedStatement>({

@@ -1,6 +1,12 @@
 import { invariant } from "../../../platform/invariant.ts";
 import { VALUE_BYTES_MAX } from "../data/limits.ts";
-import { SQLITE_ERROR, SQLITE_FULL, SQLITE_TOOBIG, SqliteError } from "../data/statement-error.ts";
+import {
+  SQLITE_ERROR,
+  SQLITE_FULL,
+  SQLITE_INTERRUPT,
+  SQLITE_TOOBIG,
+  SqliteError,
+} from "../data/statement-error.ts";
 import type { PreparedStatement } from "./prepared-statement.ts";
 import { SqliteConnection } from "./sqlite-connection.ts";
 import { readText, type SqliteWasm } from "./sqlite-wasm.ts";
@@ -21,6 +27,7 @@ import { readText, type SqliteWasm } from "./sqlite-wasm.ts";
  * - The statement journal flag (`Vdbe.usesStmtJournal`). SQLite omits the journal if it expects no error to need one. If an AUTOINCREMENT
  *   table then runs out of rowids, SQLite rolls back the whole transaction, including other entries.
  * - The declared types of a result's columns (`Vdbe.aColName`), by which drivers convert values.
+ * - The flag that sqlite3_interrupt sets (`sqlite3.u1.isInterrupted`), which ends a slow query without ending the open transaction.
  */
 export interface EngineInternals {
   /** Returns the total number of bytes drawn from SQLite's generator. The WAL draws 4 at a time, and a random rowid draws 8. */
@@ -45,6 +52,8 @@ export interface EngineInternals {
   journal(statement: PreparedStatement): void;
   /** Works like sqlite3_column_decltype for each column. The statement must not be an EXPLAIN, whose columns are not in that array. */
   declaredTypes(statement: PreparedStatement): readonly (string | null)[];
+  /** While the flag is set, the running statement fails with SQLITE_INTERRUPT. It must be one that only reads. */
+  setInterrupted(connection: SqliteConnection, isInterrupted: boolean): void;
 }
 
 const CHACHA_CONSTANT = Buffer.from("expand 32-byte k");
@@ -141,6 +150,7 @@ export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
     },
     journal,
     declaredTypes: findDeclaredTypes(connection),
+    setInterrupted: findInterrupt(connection),
   };
   internals.setLimits(connection);
   const run = (sql: string): void => connection.run(sql);
@@ -321,15 +331,13 @@ function findDeclaredTypes(connection: SqliteConnection): EngineInternals["decla
   connection.run("CREATE TABLE typed (price DECIMAL(8, 2), at DATETIME)");
   using sample = requireStatement(connection, "SELECT price, 1, at FROM typed");
   const names = [0, 1, 2].map((column) => wasm.api._sqlite3_column_name(sample.pointer, column));
-  const readPointer = (at: number): number =>
-    at + 4 <= wasm.memory().length ? wasm.memory().readUInt32LE(at) : 0;
   const hasName = (value: number, column: number): boolean =>
-    readPointer(value + VALUE_TEXT_OFFSET) === names[column];
+    readPointer(wasm, value + VALUE_TEXT_OFFSET) === names[column];
   const offset = requireOne(
-    offsetsBelow(STATEMENT_BYTES_MAX, 4).filter((at) => hasName(readPointer(sample.pointer + at), 0)),
+    offsetsBelow(STATEMENT_BYTES_MAX, 4).filter((at) => hasName(readPointer(wasm, sample.pointer + at), 0)),
     "column names",
   );
-  const first = readPointer(sample.pointer + offset);
+  const first = readPointer(wasm, sample.pointer + offset);
   const valueBytes = requireOne(
     offsetsBelow(VALUE_STRUCT_BYTES_MAX, 4).filter(
       (size) => hasName(first + size, 1) && hasName(first + 2 * size, 2),
@@ -337,7 +345,7 @@ function findDeclaredTypes(connection: SqliteConnection): EngineInternals["decla
     "column names",
   );
   const declaredTypes: EngineInternals["declaredTypes"] = ({ pointer, columnCount }) => {
-    const types = readPointer(pointer + offset) + columnCount * valueBytes;
+    const types = readPointer(wasm, pointer + offset) + columnCount * valueBytes;
     return Array.from({ length: columnCount }, (_, column) => {
       const text = wasm.api._sqlite3_value_text(types + column * valueBytes);
       return text === 0 ? null : readText(wasm, text).slice(0, DECLARED_TYPE_LENGTH_MAX);
@@ -345,6 +353,29 @@ function findDeclaredTypes(connection: SqliteConnection): EngineInternals["decla
   };
   invariant(declaredTypes(sample).join("|") === "DECIMAL(8, 2)||DATETIME", notFound("declared types"));
   return declaredTypes;
+}
+
+/** Locates the interrupt flag. It is the next field, aligned as a double, after the value that holds the last error's message. */
+function findInterrupt(connection: SqliteConnection): EngineInternals["setInterrupted"] {
+  const { wasm, pointer } = connection;
+  requireFailure("SELECT nothing", SQLITE_ERROR, (sql) => connection.run(sql));
+  const message = wasm.api._sqlite3_errmsg(pointer);
+  const holdsMessage = (at: number): boolean =>
+    readPointer(wasm, readPointer(wasm, pointer + at) + VALUE_TEXT_OFFSET) === message;
+  const offset = 8 * Math.ceil((requireOne(connectionOffsets(4).filter(holdsMessage), "last error") + 4) / 8);
+  const setInterrupted: EngineInternals["setInterrupted"] = (target, isInterrupted) =>
+    void wasm.memory().writeInt32LE(Number(isInterrupted), target.pointer + offset);
+  using sample = requireStatement(connection, "VALUES (1), (2)");
+  sample.step();
+  setInterrupted(connection, true);
+  requireFailure("an interrupted query", SQLITE_INTERRUPT, () => sample.step());
+  setInterrupted(connection, false);
+  return setInterrupted;
+}
+
+/** Returns 0 if `at` is outside the memory, as it may be for a candidate that is no pointer. */
+function readPointer({ memory }: SqliteWasm, at: number): number {
+  return at + 4 <= memory().length ? memory().readUInt32LE(at) : 0;
 }
 
 function requireStatement(connection: SqliteConnection, sql: string): PreparedStatement {

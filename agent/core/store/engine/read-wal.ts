@@ -1,7 +1,7 @@
 import fs from "node:fs";
 import { PAGE_BYTES } from "../data/limits.ts";
 import { pageSum, type WalMark } from "./page-sums.ts";
-import { withFile } from "./sync-files.ts";
+import { readWhole, withFile } from "./sync-files.ts";
 
 /** A WAL is a header followed by frames, each of which is a frame header and a page (SQLite's file format document, section 4). */
 const HEADER_BYTES = 32;
@@ -51,6 +51,21 @@ export function readWal(path: string, framesMax: number, mark: WalMark | null): 
     }
   });
   return { end, pageCount, sums, atMark };
+}
+
+/** Returns the page number of each frame after the first `skipped`, up to `frames`. Verifies nothing. */
+export function readWalPages(path: string, skipped: number, frames: number): readonly number[] {
+  const number = Buffer.allocUnsafe(4);
+  return withFile(path, "r", (file) =>
+    Array.from({ length: frames - skipped }, (_, nth) =>
+      readWhole(file, number, HEADER_BYTES + (skipped + nth) * FRAME_BYTES).readUInt32BE(),
+    ),
+  );
+}
+
+/** Frames count from 1. */
+export function pageOffsetInWal(frame: number): number {
+  return HEADER_BYTES + frame * FRAME_BYTES - PAGE_BYTES;
 }
 
 interface Frame {

@@ -65,6 +65,15 @@ export interface SqliteWasm {
   readonly writes: DiskWrites;
   /** The zone for the `localtime` and `utc` modifiers on all connections of this thread. Defaults to UTC, not to the process's zone. */
   timeZone: TimeZone;
+  /** While this is set, it sees all of SQLite's reads in this thread. So only one connection may be in use meanwhile. */
+  readHook: ReadHook | null;
+}
+
+interface ReadHook {
+  /** Replaces the size of the database file. */
+  readonly fileBytes?: number;
+  /** Returns true if it has filled `target`, and false if SQLite is to read the file. No read spans two pages. */
+  read(target: Uint8Array, position: number): boolean;
 }
 
 /**
@@ -125,7 +134,9 @@ export async function loadSqliteWasm(): Promise<SqliteWasm> {
     memoryLimit: Number.POSITIVE_INFINITY,
     writes: countDiskWrites(),
     timeZone: UTC,
+    readHook: null,
   };
+  installReadHook(wasm);
   requireOwnLocalTime(wasm);
   return wasm;
 }
@@ -137,6 +148,17 @@ export function withMemoryLimit<T>(wasm: SqliteWasm, run: () => T, bytesMax = QU
     return run();
   } finally {
     wasm.memoryLimit = Number.POSITIVE_INFINITY;
+  }
+}
+
+/** Makes `timeMs` the value of 'now' during `run`. This build asks `Date.now` for the time. */
+export function atTime<T>(timeMs: number, run: () => T): T {
+  const { now } = Date;
+  Date.now = () => timeMs;
+  try {
+    return run();
+  } finally {
+    Date.now = now;
   }
 }
 
@@ -333,4 +355,20 @@ function countDiskWrites(): DiskWrites {
       isExceeded = false;
     },
   };
+}
+
+/** Connects `wasm.readHook` by wrapping the two functions of `fs` with which this build reads files. Call this once per thread. */
+function installReadHook(wasm: SqliteWasm): void {
+  const { readSync, fstatSync } = fs;
+  const hookedRead = (...parameters: Parameters<typeof readSync>): number => {
+    const [, target, , , position] = parameters as readonly unknown[];
+    const { readHook } = wasm;
+    const isSqlites = readHook && target instanceof Uint8Array && target.buffer === wasm.memory().buffer;
+    return isSqlites && readHook.read(target, Number(position)) ? target.length : readSync(...parameters);
+  };
+  const hookedStat = (...parameters: Parameters<typeof fstatSync>): unknown => {
+    const size = wasm.readHook?.fileBytes;
+    return size === undefined ? fstatSync(...parameters) : { size };
+  };
+  Object.assign(fs, { readSync: hookedRead, fstatSync: hookedStat });
 }

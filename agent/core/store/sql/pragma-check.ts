@@ -138,9 +138,9 @@ export function emulatePragma(tokens: SqlTokens): StatementResult | null {
   if (name === "wal_checkpoint") return singleRow({ busy: 0, log: 0, checkpointed: 0 });
   // This build of SQLite supports only UTF-8 and cannot report its encoding.
   if (name === "encoding" && value === null) return singleRow({ encoding: "UTF-8" });
-  if (value === null) return null;
   const mode = MODES.get(name);
   if (mode !== undefined) return singleRow({ [name]: mode });
+  if (value === null) return null;
   if (NUMBERS.includes(name))
     return singleRow({ [name === "busy_timeout" ? "timeout" : name]: Number.parseInt(value, 10) || 0 });
   const fixed = FIXED_FLAGS.get(name);

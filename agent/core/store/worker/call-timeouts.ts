@@ -2,6 +2,8 @@ import type { Clock } from "../../../platform/clock.ts";
 import { TokenBucket } from "../../../platform/limits/token-bucket.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import {
+  QUERIES_MAX,
+  QUERY_EVICTION_MS,
   READ_BLOCKING_MS_MIN,
   READ_BLOCKING_SHARE,
   SLOW_CALL_MS,
@@ -10,6 +12,9 @@ import {
 import type { StoreQueryOptions } from "../store.ts";
 import { isRead } from "../worker-protocol.ts";
 import type { Call, WorkerSupervisor } from "./worker-supervisor.ts";
+
+/** If a check comes this late, the process has not been running, for example because the box was paused or out of memory. */
+const FREEZE_MS = 500;
 
 /** A batch of entries or a dry run that is waiting for the worker. */
 interface Write {
@@ -27,8 +32,9 @@ interface Limit {
 }
 
 /**
- * Cancels reads and dry runs that time out or block writes for too long. Nearly all calls end within a millisecond, so they get no timers
- * of their own. Instead, one check of all calls runs every `SLOW_CALL_MS` while any are pending.
+ * Cancels reads and dry runs that time out or block writes for too long, and evicts slow queries that the worker cannot interrupt. Nearly all
+ * calls end within a millisecond, so they get no timers of their own. Instead, one check of all calls runs every `SLOW_CALL_MS` while any
+ * are pending.
  */
 export class CallTimeouts {
   readonly #clock: Clock;
@@ -37,7 +43,10 @@ export class CallTimeouts {
   readonly #allowance: TokenBucket;
   readonly #writes = new Set<Write>();
   readonly #limits = new Map<Call, Limit>();
-  #isCheckDue = false;
+  /** When the next check is due, or null if none is. */
+  #checkMs: number | null = null;
+  /** When this process last came out of a freeze. */
+  #thawedMs = Number.NEGATIVE_INFINITY;
 
   constructor(clock: Clock, worker: WorkerSupervisor) {
     this.#clock = clock;
@@ -78,39 +87,58 @@ export class CallTimeouts {
   }
 
   #checkSoon(): void {
-    if (!this.#isCheckDue) this.#clock.setTimer(SLOW_CALL_MS, () => this.#check());
-    this.#isCheckDue = true;
+    if (this.#checkMs !== null) return;
+    this.#checkMs = this.#clock.nowMs() + SLOW_CALL_MS;
+    this.#clock.setTimer(SLOW_CALL_MS, () => this.#check());
   }
 
   #check(): void {
     const nowMs = this.#clock.nowMs();
-    const { running } = this.#worker;
-    for (const [call, limit] of this.#limits) {
-      const { timeoutMs, signal } = limit.options;
-      if (nowMs >= limit.dueMs)
-        this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
-      else if (running?.call === call && running.ms > SLOW_CALL_MS && limit.isLate())
-        this.#worker.cancel(call, (wasRunning) => timedOut(call, running.ms, wasRunning));
-      // Give an aborted call until the next check to finish, because cancelling a running call restarts the worker.
-      else if (signal?.aborted === true) limit.dueMs = nowMs;
-    }
-    if (this.#writes.size > 0) this.#makeWay();
-    this.#isCheckDue = false;
+    if (nowMs - (this.#checkMs ?? nowMs) >= FREEZE_MS) this.#thawedMs = nowMs;
+    for (const [call, limit] of this.#limits) this.#enforce(call, limit, nowMs);
+    this.#makeWay();
+    this.#checkMs = null;
     if (this.#limits.size + this.#writes.size > 0) this.#checkSoon();
   }
 
-  /** Lets a waiting write overtake queued reads, and cancels the running call if it has blocked writes for long enough. */
-  #makeWay(): void {
+  #enforce(call: Call, limit: Limit, nowMs: number): void {
+    const { timeoutMs, signal } = limit.options;
+    const running = this.#running;
+    const ranMs = running?.call === call ? running.ms : 0;
+    const cancel = (afterMs: number): void => {
+      const wasFrozen = nowMs - this.#thawedMs < afterMs;
+      this.#worker.cancel(call, (wasRunning) =>
+        wasRunning && wasFrozen ? frozen(call) : timedOut(call, afterMs, wasRunning),
+      );
+    };
+    if (nowMs >= limit.dueMs) cancel(timeoutMs);
+    else if (ranMs > SLOW_CALL_MS && limit.isLate()) cancel(running?.wallMs ?? ranMs);
+    // Give an aborted call until the next check to finish, because cancelling a running call restarts the worker.
+    else if (signal?.aborted === true) limit.dueMs = nowMs;
+  }
+
+  /** The running call. `ms` counts only since the last freeze, so that the call is not blamed for that. */
+  get #running(): { readonly call: Call; readonly ms: number; readonly wallMs: number } | null {
     const { running } = this.#worker;
+    const thawedForMs = this.#clock.nowMs() - this.#thawedMs;
+    return running && { call: running.call, ms: Math.min(running.ms, thawedForMs), wallMs: running.ms };
+  }
+
+  /** Lets a waiting write overtake queued reads, and ends the running call if it has had its time. */
+  #makeWay(): void {
+    const running = this.#running;
     if (running === null) return;
     const { call, ms } = running;
     if (isRead(call.method) && this.#blockedMs(call, SLOW_CALL_MS) === SLOW_CALL_MS)
       this.#worker.recallReads();
     const blockedMs = this.#blockedMs(call, ms);
     const allowedMs = isRead(call.method) ? this.#allowance.tokens : WRITE_WAIT_MS_MAX;
-    if (blockedMs < allowedMs || ms < SLOW_CALL_MS) return;
+    const isQuery = call.method === "query";
+    const isOverdue = isQuery && (blockedMs >= QUERY_EVICTION_MS.contended || ms >= QUERY_EVICTION_MS.alone);
+    if (ms < SLOW_CALL_MS || (!isOverdue && (blockedMs < allowedMs || this.#writes.size === 0))) return;
     if (isRead(call.method)) this.#charge(blockedMs);
-    this.#worker.cancel(call, () => blockedWrites(call, blockedMs));
+    if (isQuery) this.#worker.evict(call);
+    else this.#worker.cancel(call, () => blockedWrites(call, blockedMs));
   }
 
   /** Returns how long `call` has kept writes waiting. The result is at most `ranMs`, the time for which the call has run. */
@@ -133,12 +161,24 @@ export class CallTimeouts {
 
 const SPLIT_IT = "Simplify it, or split it into smaller writes.";
 
+export function tooManyQueries(): TrivetError {
+  return new TrivetError("store-busy", `Too many pending queries (limit: ${QUERIES_MAX}). Try again later.`);
+}
+
+export function queryTimedOut(timeoutMs: number, wasRunning: boolean): TrivetError {
+  const rest = wasRunning ? ". Simplify it" : " in the queue. Try again";
+  const message = `The query timed out after ${Math.round(timeoutMs)} ms${rest}, or increase the timeout.`;
+  return new TrivetError("query-timeout", message);
+}
+
+function frozen({ method }: Call): TrivetError {
+  const what = isRead(method) ? "The query timed out" : "The write timed out and was not applied";
+  return new TrivetError("store-busy", `${what}, because this node was not running for a while. Try again.`);
+}
+
 function timedOut({ method }: Call, timeoutMs: number, wasRunning: boolean): TrivetError {
+  if (isRead(method)) return queryTimedOut(timeoutMs, wasRunning);
   const after = `timed out after ${Math.round(timeoutMs)} ms`;
-  if (isRead(method)) {
-    const rest = wasRunning ? ". Simplify it" : " in the queue. Try again";
-    return new TrivetError("query-timeout", `The query ${after}${rest}, or increase the timeout.`);
-  }
   return wasRunning
     ? new TrivetError("too-expensive", `The write ${after} and was not applied. ${SPLIT_IT}`)
     : new TrivetError(

@@ -1,4 +1,4 @@
-import { access, stat } from "node:fs/promises";
+import { access, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
 import type { Context } from "../../../platform/async/context.ts";
 import { AGAIN, retry } from "../../../platform/async/retry.ts";
@@ -38,6 +38,7 @@ import {
   type Draft,
   type DryRunOptions,
   type DryRunResult,
+  type ReadView,
   type Store,
   type StoreQueryOptions,
   storeFailed,
@@ -49,8 +50,9 @@ import {
   type WorkerEvent,
   type WorkerMethods,
 } from "../worker-protocol.ts";
-import { CallTimeouts } from "./call-timeouts.ts";
+import { CallTimeouts, tooManyQueries } from "./call-timeouts.ts";
 import { DamageAlarm, scrubForever } from "./damage.ts";
+import { QueryRunner, REPORTS_FOLDER } from "./query-runner.ts";
 import { StoreView } from "./store-view.ts";
 import { WorkerDraft } from "./worker-draft.ts";
 import { type Call, WorkerSupervisor } from "./worker-supervisor.ts";
@@ -83,6 +85,7 @@ export async function openSqliteStore(options: SqliteStoreOptions): Promise<Stor
   try {
     // Do not create a missing directory. If its disk is merely not mounted, this node would mistake itself for a new one.
     await access(directory);
+    await rm(join(directory, REPORTS_FOLDER), { recursive: true, force: true });
     const files = options.files ?? (await NodeDirectory.open(directory));
     store = new SqliteStore(
       { ...options, workerUrl, keepFiles, onFailed, files },
@@ -105,6 +108,7 @@ class SqliteStore extends StoreView implements Store {
   readonly #scope: Scope;
   readonly #worker: WorkerSupervisor;
   readonly #timeouts: CallTimeouts;
+  readonly #queries: QueryRunner;
   readonly #alarm: DamageAlarm;
   readonly #source: SnapshotSource;
   readonly #installer: SnapshotInstaller;
@@ -130,6 +134,13 @@ class SqliteStore extends StoreView implements Store {
       },
     });
     this.#timeouts = new CallTimeouts(clock, this.#worker);
+    this.#queries = new QueryRunner({
+      scope: this.#scope,
+      directory: options.directory,
+      workerUrl,
+      query: (query, view, limits) => this.#read(limits, "query", query, view),
+      takeSnapshot: (handle) => this.#worker.call("takeSnapshot", handle).result,
+    });
     this.#source = new SnapshotSource({
       directory: files,
       clock,
@@ -201,8 +212,11 @@ class SqliteStore extends StoreView implements Store {
     this.#requireOpen();
     for (const { command } of entries) {
       const load = command && endOfLoad(command);
-      if (load && !load.adds) this.#source.end("a database is being restored");
+      if (!load || load.adds) continue;
+      this.#source.end("a database is being restored");
+      this.#queries.endSnapshots();
     }
+    this.#queries.beforeApply();
     this.addUncommitted(entries);
     const call = this.#worker.call("apply", packEntries(entries));
     this.#timeouts.prioritize(call);
@@ -218,7 +232,12 @@ class SqliteStore extends StoreView implements Store {
   }
 
   query(query: Query, options: StoreQueryOptions): Promise<QueryResponse> {
-    return this.#read(options, "query", query);
+    return this.#queries.query(query, options);
+  }
+
+  openReadView(): ReadView {
+    this.#requireOpen();
+    return this.#queries.openView();
   }
 
   hasResponse(session: SessionGuard, timeMs: number, options: StoreQueryOptions): Promise<boolean> {
@@ -375,6 +394,7 @@ class SqliteStore extends StoreView implements Store {
     // The newest entries may still be only in the worker's memory.
     if (keepsOld) await this.checkpoint();
     await this.#worker.replaceFiles(async () => {
+      this.#queries.endSnapshots();
       this.forgetFiles();
       if (keepsOld) await this.#options.keepFiles?.();
       await swap();
@@ -395,11 +415,7 @@ class SqliteStore extends StoreView implements Store {
     method: Name,
     ...args: Parameters<WorkerMethods[Name]>
   ): Promise<ReturnType<WorkerMethods[Name]>> {
-    if (this.#timeouts.pending >= QUERIES_MAX)
-      throw new TrivetError(
-        "store-busy",
-        `Too many pending queries (limit: ${QUERIES_MAX}). Try again later.`,
-      );
+    if (this.#timeouts.pending >= QUERIES_MAX) throw tooManyQueries();
     return await this.#timeouts.limit(this.#call(method, ...args), options);
   }
 

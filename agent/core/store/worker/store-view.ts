@@ -1,5 +1,6 @@
 import { invariant } from "../../../platform/invariant.ts";
 import type { CommandResult, LogPosition, StoreEntry } from "../data/types.ts";
+import { hasEnded, type PageSnapshot } from "../engine/page-snapshot.ts";
 import type { ChangeListener } from "../store.ts";
 import {
   type KnownResult,
@@ -34,13 +35,19 @@ export class StoreView implements StoreState {
   #uncommitted: StoreEntry[] = [];
   #knownResults: readonly KnownResult[] = [];
   #pinnedAt: LogPosition | null = null;
+  #snapshots: readonly PageSnapshot[] = [];
   /** Results that `takeResults` has not returned yet, in log order. */
   readonly #results: CommandResult[] = [];
   #areFilesNew = false;
 
   protected get recovery(): Recovery {
     const replay = this.#uncommitted.filter(({ index }) => index <= this.applied.index);
-    return { replay: packEntries(replay), knownResults: this.#knownResults, pinnedAt: this.#pinnedAt };
+    return {
+      replay: packEntries(replay),
+      knownResults: this.#knownResults,
+      pinnedAt: this.#pinnedAt,
+      snapshots: this.#snapshots,
+    };
   }
 
   /** See `Store.onApplied`. */
@@ -93,6 +100,9 @@ export class StoreView implements StoreState {
         this.#uncommitted = this.#uncommitted.filter(({ index }) => index > event.index);
         this.#knownResults = this.#knownResults.filter(({ index }) => index > event.index);
         this.#pinnedAt = event.pinnedAt;
+        break;
+      case "snapshot":
+        this.#snapshots = [...this.#snapshots.filter((each) => !hasEnded(each)), event.snapshot];
         break;
       case "transaction-lost":
         // mark: store: a statement lost the transaction of all uncommitted entries

@@ -8,10 +8,7 @@ import { isTrivetError, messageOf } from "../../../platform/trivet-error.ts";
 import { TransactionLostError } from "../apply/command-runner.ts";
 import { DraftRunner } from "../apply/draft-runner.ts";
 import { dryRun } from "../apply/dry-run.ts";
-import { runQuery } from "../apply/run-statement.ts";
 import { StateMachine } from "../apply/state-machine.ts";
-import { exportDatabase } from "../backup/export-database.ts";
-import { validateUpload } from "../backup/validate-upload.ts";
 import {
   COMMIT_BYTES,
   COMMIT_DELAY_MS,
@@ -23,9 +20,8 @@ import {
 } from "../data/limits.ts";
 import { SqliteError, StatementError } from "../data/statement-error.ts";
 import type { EntryOutcome } from "../data/types.ts";
-import { checkFiles } from "../engine/database-check.ts";
-import { hashRows } from "../engine/hash-rows.ts";
 import { loadSqliteWasm, type SqliteWasm, withMemoryLimit } from "../engine/sqlite-wasm.ts";
+import { queryUntil } from "../report/query-until.ts";
 import {
   callFailed,
   type DraftStep,
@@ -43,7 +39,7 @@ import {
   type WorkerResponse,
 } from "../worker-protocol.ts";
 import { responseBytes, resultBytes, WorkerControl } from "./worker-control.ts";
-import type { FileJob, FileJobResults } from "./worker-thread.ts";
+import type { FileJob, ServerOptions } from "./worker-thread.ts";
 
 /** Responses to reads are batched. A batch is sent early if one read exceeds the time limit, or the batch exceeds the size limit. */
 const GATHERED_MS_MAX = 1;
@@ -76,7 +72,16 @@ class StoreWorker {
   readonly #methods: WorkerMethods = {
     ping: () => undefined,
     apply: (entries) => this.#apply(entries),
-    query: (query) => this.#read(() => runQuery(this.#machine.app.file, query), resultBytes),
+    query: (query, view) => {
+      const mustYield = (): boolean => this.#control.mustYield;
+      return this.#read(() => queryUntil(mustYield, this.#machine.app.file, query, view), resultBytes);
+    },
+    takeSnapshot: (handle) => {
+      this.#commit();
+      const snapshot = this.#machine.app.file.takeSnapshot(handle);
+      this.#unsent.push({ kind: "snapshot", snapshot });
+      return snapshot;
+    },
     readState: (request) => this.#read(() => this.#machine.readState(request), responseBytes),
     hasResponse: (session, timeMs) => this.#machine.app.hasResponse(session, timeMs),
     dryRun: (options) => dryRun(this.#machine.app, options),
@@ -332,29 +337,19 @@ function classifyFailure(error: unknown, directory: string): FailureCause {
   return isFull ? "full" : "other";
 }
 
-async function doFileJob(wasm: SqliteWasm, job: FileJob): Promise<FileJobResults[FileJob["kind"]]> {
-  switch (job.kind) {
-    case "check":
-      return checkFiles(wasm, job.paths);
-    case "hash":
-      return hashRows(wasm, job.paths);
-    case "export":
-      return exportDatabase(wasm, job);
-    case "validate":
-      return validateUpload(wasm, job);
-  }
-}
-
-async function main(port: MessagePort, options: WorkerOptions | FileJob): Promise<void> {
+async function main(port: MessagePort, options: ServerOptions | FileJob): Promise<void> {
   // Turn off V8's optimizing compiler before SQLite is compiled. Even if it optimizes only the hottest functions, it uses 25 MB, and speeds
   // up only long queries, by a fifth. `--liftoff-only` would not work, because without SSE4.1 the baseline compiler cannot compile every
   // function.
   setFlagsFromString("--no-wasm-tier-up --no-wasm-dynamic-tiering");
   shrinkBufferPool();
+  if (options.kind === "report") {
+    const { serveReports } = await import("../report/report-worker.ts");
+    return serveReports(port, await loadSqliteWasm());
+  }
   if (options.kind !== "serve") {
-    const wasm = await loadSqliteWasm();
-    port.postMessage(await doFileJob(wasm, options));
-    return;
+    const { doFileJob } = await import("./file-jobs.ts");
+    return port.postMessage(await doFileJob(await loadSqliteWasm(), options));
   }
   try {
     const control = new WorkerControl(options.control);

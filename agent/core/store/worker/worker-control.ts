@@ -1,7 +1,7 @@
 import { existsSync, readFileSync, readlinkSync } from "node:fs";
 import { basename } from "node:path";
 import { systemErrorCode } from "../../../platform/files/directory.ts";
-import { CALLS_IN_FLIGHT_MAX } from "../data/limits.ts";
+import { CALLS_IN_FLIGHT_MAX, QUERY_STAY_MS } from "../data/limits.ts";
 import { rowBytes } from "../data/result-budget.ts";
 import type { QueryResponse, StateResponse } from "../data/types.ts";
 
@@ -9,7 +9,8 @@ const RUNNING_CALL = 0;
 const RUNNING_SINCE = 1;
 const UNREAD_BYTES = 2;
 const THREAD_ID = 3;
-const FIRST_FLAG = 4;
+const LAST_CALL = 4;
+const FIRST_FLAG = 5;
 const THREAD_SELF = "/proc/thread-self";
 
 /**
@@ -17,6 +18,7 @@ const THREAD_SELF = "/proc/thread-self";
  *
  * - The ID of the running call (0 for none), and a cancellation flag for each call in flight. The worker stores the ID, then reads the
  *   flag. The main thread sets the flag, then reads the ID. So either the worker skips the call, or the main thread sees that it runs.
+ * - The ID of the last call that was sent, by which a slow query sees that it holds up another call.
  * - The size of the results in transit. The worker is faster than the main thread, so without a limit they would pile up in memory.
  */
 export class WorkerControl {
@@ -64,6 +66,17 @@ export class WorkerControl {
     Atomics.store(this.#cells, RUNNING_CALL, id);
   }
 
+  /** Called by the main thread when it sends a call. */
+  setLastCall(id: number): void {
+    Atomics.store(this.#cells, LAST_CALL, id);
+  }
+
+  /** True if the running query has had its time: see `QUERY_STAY_MS`. */
+  get mustYield(): boolean {
+    const isContended = Atomics.load(this.#cells, LAST_CALL) !== this.runningCall;
+    return this.runningMs >= (isContended ? QUERY_STAY_MS.contended : QUERY_STAY_MS.alone);
+  }
+
   isCancelled(id: number): boolean {
     return Atomics.load(this.#cells, flagIndex(id)) === id;
   }
@@ -107,9 +120,9 @@ function uptimeMs(): number {
 }
 
 /** Returns the size of a query's response: its length if it is a string, and otherwise the sum of `rowBytes` over all results. */
-export function resultBytes(results: QueryResponse): number {
+export function resultBytes(results: QueryResponse | null): number {
   if (typeof results === "string") return results.length;
-  return sum(results, rowBytes);
+  return sum(results ?? [], rowBytes);
 }
 
 /** The bytes of the bodies, keys and events in a response. */

@@ -52,7 +52,7 @@ interface PendingCall extends Call {
 
 /**
  * Runs calls in the database thread, and replaces that thread whenever it exits. Callers do not notice, because the next thread gets the
- * unfinished calls. Replacement is routine: terminating the thread is the only way to interrupt this SQLite build.
+ * unfinished calls. Replacement is routine: terminating the thread is the only way to end a dry run, and some queries.
  *
  * Opening the files has no timeout, because on a slow machine every attempt could time out and the store would never open.
  */
@@ -132,6 +132,15 @@ export class WorkerSupervisor {
 
   /** Rejects a cancellable call, and terminates the thread if the call is running. Does nothing if the call has finished. */
   cancel(call: Call, createError: (wasRunning: boolean) => TrivetError): void {
+    this.#withdraw(call, (pending, wasRunning) => pending.reject(createError(wasRunning)));
+  }
+
+  /** Like `cancel`, but the query ends as if the worker had interrupted it. */
+  evict(query: Call): void {
+    this.#withdraw(query, (pending) => pending.resolve(null));
+  }
+
+  #withdraw(call: Call, settle: (pending: PendingCall, wasRunning: boolean) => void): void {
     const [id = 0, pending = this.#waiting.find((each) => each === call)] =
       [...this.#sent].find(([, each]) => each === call) ?? [];
     if (pending === undefined) return;
@@ -140,7 +149,7 @@ export class WorkerSupervisor {
     if (id > 0) this.#thread?.control.cancel(id);
     const wasRunning = this.running?.call === call;
     pending.isCancelled = true;
-    pending.reject(createError(wasRunning));
+    settle(pending, wasRunning);
     if (!wasRunning) return;
     // Reset the stall timer, because the time that the cancelled call spent running was not a stall.
     this.#stall.progress(false);

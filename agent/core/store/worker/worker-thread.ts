@@ -25,14 +25,20 @@ export interface WorkerThread {
   terminate(): void;
 }
 
+/** The options of the threads that answer one call after another. */
+export type ServerOptions = WorkerOptions | { readonly kind: "report" };
+
+export function startThread(url: URL, workerData: ServerOptions): Worker {
+  return new Worker(url, { workerData, execArgv: [], resourceLimits: RESOURCE_LIMITS });
+}
+
 export function startWorker(
   url: URL,
   options: Omit<WorkerOptions, "kind" | "control">,
   onReport: (report: WorkerReport) => void,
 ): WorkerThread {
   const control = new WorkerControl();
-  const workerData: WorkerOptions = { kind: "serve", control: control.buffer, ...options };
-  const worker = new Worker(url, { workerData, execArgv: [], resourceLimits: RESOURCE_LIMITS });
+  const worker = startThread(url, { kind: "serve", control: control.buffer, ...options });
   const unsent: WorkerRequest[] = [];
   let reason: string | null = "no error was reported";
   worker.on("message", (reports: readonly WorkerReport[]) => {
@@ -48,6 +54,7 @@ export function startWorker(
     control,
     exited: new Promise((resolve) => worker.on("exit", () => resolve(reason))),
     send(request) {
+      control.setLastCall(request.id);
       if (unsent.push(request) === 1) process.nextTick(() => worker.postMessage(unsent.splice(0)));
     },
     terminate() {
