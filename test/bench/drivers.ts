@@ -28,9 +28,11 @@ const TILLS = 20;
 const ROUNDS = 3;
 const SECONDS = 2;
 const WARM_UP_SECONDS = 5;
-/** Just under the limits for a transaction that others wait for. */
+/** The second is just under the limit for a transaction that others wait for. */
 const HOLD_MS = { read: 900, write: 3_500 };
 const CROWDED_SECONDS = 15;
+const REPORT_SECONDS = 10;
+const RECEIPT_LINES = 200_000;
 
 const load = createRequire(`${pathOf(NPM_PACKAGES)}/`);
 const { createClient } = load("@libsql/client");
@@ -101,6 +103,41 @@ const till = WAYS["transaction()"](connect(1));
 const alone = await measureRate([till], SECONDS);
 for (const [mode, holdMs] of Object.entries(HOLD_MS))
   compare(`  a ${mode} transaction for ${holdMs} ms`, 0, [await measureCrowded(till, mode, holdMs), alone]);
+
+print("one till's slowest batch(), ms, during", ["a report", "usually", "ratio"]);
+await compareReport(WAYS["batch()"](connect(1)));
+
+/** The report runs at the leader, where it is in the way of every sale. It is over HTTP, because a driver cannot ask for a longer timeout. */
+async function compareReport(sell: Sell): Promise<void> {
+  await clients[0].executeMultiple(`CREATE TABLE line (product, cents, note);
+    INSERT INTO line WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${RECEIPT_LINES})
+    SELECT i % 5000, i % 997, hex(randomblob(30)) FROM n`);
+  const { agent } = await trivet.untilLed();
+  const report = async (products: number, name: string): Promise<number> => {
+    const sql = `SELECT product, (SELECT sum(cents) FROM line WHERE product + 0 = p.product) AS ${name} FROM line p LIMIT ${products}`;
+    const startMs = performance.now();
+    const answer = await agent.post("/db/query?timeout=60s", JSON.stringify([sql]));
+    if (answer.results?.[0]?.values?.length !== products)
+      console.log(`  The report has failed: ${answer.error}`);
+    return performance.now() - startMs;
+  };
+  const products = Math.ceil((REPORT_SECONDS * 1_000 * 30) / (await report(30, "trial")));
+  const slowestDuring = async (work: Promise<unknown>): Promise<number> => {
+    let isOver = false;
+    let slowestMs = 0;
+    for (void work.finally(() => (isOver = true)); !isOver; await delay(20)) {
+      const startMs = performance.now();
+      await sell();
+      slowestMs = Math.max(slowestMs, performance.now() - startMs);
+    }
+    return slowestMs;
+  };
+  const usualMs = await slowestDuring(delay(REPORT_SECONDS * 1_000));
+  // Another text, so that the box does not know yet that it is slow.
+  const running = report(products, "total");
+  const duringMs = await slowestDuring(running);
+  compare(`  a report of ${((await running) / 1_000).toFixed(1)} s`, 0, [duringMs, usualMs]);
+}
 
 /** The two use different boxes, because the programs of one box count as one client unless they have tokens. */
 async function measureCrowded(seller: Sell, mode: string, holdMs: number): Promise<number> {

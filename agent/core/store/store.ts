@@ -56,6 +56,11 @@ export interface DryRunOptions extends StoreQueryOptions {
   readonly blockedMs: () => number;
   /** True if the deadline of the write at this position has passed. The store does not let a late write hold up the others. */
   readonly isLate: (nth: number) => boolean;
+  /**
+   * If present, the write may take this long in place of `timeoutMs`, and may block others. That holds only while a statement runs that may
+   * change the schema, and after one has. So a CREATE that changes nothing does not cover the rest of its write.
+   */
+  readonly migrationMs?: number | undefined;
 }
 
 /**
@@ -67,7 +72,10 @@ export interface Draft {
    * Runs statements in order, and resolves with their results. The results end after the first error, or once they are large, and the rest
    * of the statements have then not run. Rejects with the errors of `Store.dryRun`, after which the draft must be closed.
    */
-  run(statements: readonly DraftStatement[], options: Omit<DryRunOptions, "isLate">): Promise<CommandResult>;
+  run(
+    statements: readonly DraftStatement[],
+    options: Omit<DryRunOptions, "isLate" | "migrationMs">,
+  ): Promise<CommandResult>;
   /** The logged statements that have run so far. */
   readonly logged: readonly SqlStatement[];
   /** Stays false after a CREATE or a DROP that IF EXISTS or IF NOT EXISTS has made a no-op. */

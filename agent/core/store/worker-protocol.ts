@@ -90,6 +90,8 @@ export interface DryRun {
   readonly limit: DryRunLimit;
   /** Holds the number of writes before the last one that the worker started. It is shared memory, so it outlives the worker. */
   readonly started: Int32Array;
+  /** Also shared. Holds 1 while a statement runs that may change the schema, and after one has. Null if the write cannot be a migration. */
+  readonly isMigrating: Int32Array | null;
 }
 
 /** See `Draft.run`. */

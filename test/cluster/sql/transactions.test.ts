@@ -136,6 +136,32 @@ await t.test("a transaction that arrives whole gives what it would give step by 
 });
 
 // This comes before any client stalls. For 30 seconds after that, a pause of half a second would roll a transaction back.
+await t.test("a read-only transaction sees one moment, and holds up no writer", async (t) => {
+  await ask("CREATE TABLE drawer (cents); INSERT INTO drawer VALUES (1)");
+  const total = "SELECT sum(cents) FROM drawer";
+  const report = connect();
+  t.strictSame(await report.run("BEGIN TRANSACTION READONLY", total), [["1"]]);
+  await ask("BEGIN", "UPDATE drawer SET cents = 2", "COMMIT");
+  const till = connect();
+  await till.run("BEGIN", "UPDATE drawer SET cents = 3");
+  t.strictSame(await ask("BEGIN TRANSACTION READONLY", total), [["2"]], "it does not wait for the lock");
+  await till.run("COMMIT");
+  await ask("DROP TABLE drawer");
+  t.strictSame(await report.run("SAVEPOINT a", "RELEASE a", total), [["1"]]);
+  await t.rejects(report.run("DELETE FROM drawer"), { trivetCode: "read-only" });
+  await t.rejects(report.run("SELECT nothing"), { trivetCode: "sql-error" });
+  t.strictSame(await report.run(total), [["1"]], "an error does not end it");
+  await report.run("COMMIT");
+  await t.rejects(report.run(total), { message: /no such table/ });
+});
+
+await t.test("read-only transactions that were abandoned make room for others", async (t) => {
+  const reports = Array.from({ length: 40 }, connect);
+  for (const report of reports) await report.run("BEGIN TRANSACTION READONLY", "SELECT 1");
+  await t.rejects(reports[0].run("SELECT 1"), { ...ABORTED, message: /limit of 32 read-only transactions/ });
+  t.strictSame(await reports[39].run("SELECT 1"), [["1"]]);
+});
+
 await t.test("400 transactions that begin at once all succeed", async (t) => {
   await ask("CREATE TABLE counter (n); INSERT INTO counter VALUES (0)");
   const requests = ["BEGIN; UPDATE counter SET n = n + 1", "COMMIT"].map((sql) => ({

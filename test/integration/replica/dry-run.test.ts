@@ -57,6 +57,16 @@ t.test("a dry run sees all earlier proposals, and gets one second while other wr
   t.strictSame([await countOf("done"), await countOf("other")], [1, 1]);
 });
 
+t.test("a PRAGMA and a CREATE that changes nothing do not make a write a migration", async (t) => {
+  const statements = sql("PRAGMA foreign_keys = OFF", "CREATE TABLE IF NOT EXISTS todo (a)", WALK);
+  const walk = t.rejects(leader.sql.execute(statements, { ...OPTIONS, transaction: true }), {
+    code: "too-expensive",
+    message: /blocking other writes/,
+  });
+  t.match(await execute("UPDATE other SET a = a"), [changed(1)]);
+  await walk;
+});
+
 t.test("a session's write that takes too long is also rejected through a follower", async (t) => {
   await execute("INSERT INTO todo VALUES (3)");
   const { sql: follower } = trio.get(1);

@@ -1,4 +1,5 @@
 import { cpSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { createRequire } from "node:module";
 import { dirname, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { type Test, t } from "tap";
@@ -6,20 +7,31 @@ import type { AgentProcess } from "../../harness/agent-process.ts";
 import { BUNDLE, newDirectory } from "../../harness/bundle.ts";
 import { HranaError, HranaSession } from "../../harness/clients/hrana-session.ts";
 import { parameter } from "../../harness/parameter.ts";
+import { NPM_PACKAGES, pathOf } from "../../harness/programs.ts";
 import { findAnomaly, type ListStep, type ListTransaction } from "../../linearizability/serializable.ts";
 import { startVirtualCluster, type VirtualCluster } from "./virtual-cluster.ts";
 import { bothWays } from "./virtual-network.ts";
 
-/** Bank transfers and list appends from 20 clients at three boxes, while leaders are killed and frozen, links are cut and clients die. */
+/**
+ * Bank transfers and list appends at three boxes, while leaders are killed and frozen, links are cut and clients die. Some clients send each
+ * statement over HTTP. Others use the stock driver over WebSocket, for batches, transactions and slow reports.
+ */
+
+const { createClient } = createRequire(`${pathOf(NPM_PACKAGES)}/`)("@libsql/client");
 
 const ROUNDS = parameter("ROUNDS", 4);
-const CLIENTS = 20;
+const CLIENTS = 14;
+const DRIVERS = 6;
 const ACCOUNTS = 8;
 const BALANCE = 100;
 const FAULT_MS = 3_500;
 const CALM_MS = 4_000;
 /** Clients move on to new lists after this many transactions, so that reads stay short. */
 const TRANSACTIONS_PER_LIST = 100;
+
+/** Slow enough to move to a thread of its own. */
+const SLOW =
+  "(WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000000) SELECT min(i) FROM n)";
 
 const below = (limit: number): number => Math.floor(Math.random() * limit);
 
@@ -28,6 +40,8 @@ class Workload {
   readonly totals = new Set<number>();
   /** The number of clients that are yet to die in their next transaction. */
   deaths = 0;
+  /** How often each of the driver's ways has committed. */
+  readonly done = { batch: 0, transaction: 0, report: 0 };
   isOver = false;
   readonly #agents: readonly AgentProcess[];
   #values = 0;
@@ -46,6 +60,55 @@ class Workload {
       if ((await this.transact(new HranaSession(choose), body ?? this.#audit)) !== "committed")
         await delay(100);
     }
+  }
+
+  /** The first driver runs reports. */
+  async runDriver(nth: number): Promise<void> {
+    const client = createClient({ url: this.#agents[nth % 3].url.replace("http", "ws") });
+    while (!this.isOver) {
+      const way = nth === 0 ? "report" : below(2) === 0 ? "batch" : "transaction";
+      const planned = this.#planSteps(way === "report");
+      const record = { called: performance.now(), outcome: "aborted" as ListTransaction["outcome"] };
+      // Until the responses arrive, only the appends are known.
+      let steps = planned.filter(({ kind }) => kind === "append");
+      try {
+        let results = [];
+        if (way === "batch") {
+          record.outcome = "unknown";
+          results = await client.batch(planned.map(sqlOf), "write");
+        } else {
+          const transaction = await client.transaction(way === "report" ? "read" : "write");
+          using _ = { [Symbol.dispose]: () => transaction.close() };
+          const half = async (rest: number, factor = "1") =>
+            (await transaction.execute(`SELECT sum(balance) * ${factor} FROM account WHERE id % 2 = ${rest}`))
+              .rows[0][0];
+          if (way === "report") this.totals.add((await half(0, SLOW)) + (await half(1)));
+          for (const step of planned) results.push(await transaction.execute(sqlOf(step)));
+          record.outcome = "unknown";
+          await transaction.commit();
+        }
+        steps = planned.map((step, at) =>
+          step.kind === "read" ? readOf(step.key, results[at].rows[0]?.[0]) : step,
+        );
+        record.outcome = "committed";
+        this.done[way] += 1;
+      } catch (error) {
+        if (error.code === "SQLITE_BUSY") record.outcome = "aborted";
+        else if (error.code?.startsWith("SQLITE_")) throw error;
+        await delay(100);
+      }
+      this.history.push({ ...record, name: `t${this.history.length}`, ended: performance.now(), steps });
+    }
+    client.close();
+  }
+
+  #planSteps(isReadOnly: boolean): ListStep[] {
+    return Array.from({ length: 1 + below(4) }, () => {
+      const key = `${Math.floor(this.history.length / TRANSACTIONS_PER_LIST)}.${below(3)}`;
+      return isReadOnly || below(2) === 0
+        ? readOf(key, null)
+        : { kind: "append", key, value: `v${++this.#values}` };
+    });
   }
 
   async transact(session: HranaSession, body: (session: HranaSession, steps: ListStep[]) => Promise<void>) {
@@ -92,16 +155,9 @@ class Workload {
   };
 
   readonly #appendAndRead = async (session: HranaSession, steps: ListStep[]): Promise<void> => {
-    for (let left = 1 + below(4); left > 0; left--) {
-      const key = `${Math.floor(this.history.length / TRANSACTIONS_PER_LIST)}.${below(3)}`;
-      if (below(2) === 0) steps.push(await read(session, key));
-      else {
-        const value = `v${++this.#values}`;
-        steps.push({ kind: "append", key, value });
-        await session.run(
-          `INSERT INTO list VALUES ('${key}', '${value}') ON CONFLICT DO UPDATE SET items = items || ',${value}'`,
-        );
-      }
+    for (const step of this.#planSteps(false)) {
+      steps.push(step.kind === "read" ? await read(session, step.key) : step);
+      if (step.kind === "append") await session.run(sqlOf(step));
     }
   };
 
@@ -117,8 +173,18 @@ class Workload {
 }
 
 async function read(session: HranaSession, key: string): Promise<ListStep> {
-  const [[items] = []] = await session.run(`SELECT items FROM list WHERE key = '${key}'`);
+  const [[items] = []] = await session.run(sqlOf(readOf(key, null)));
+  return readOf(key, items);
+}
+
+function readOf(key: string, items: unknown): ListStep {
   return { kind: "read", key, list: items ? String(items).split(",") : [] };
+}
+
+function sqlOf(step: ListStep): string {
+  return step.kind === "read"
+    ? `SELECT items FROM list WHERE key = '${step.key}'`
+    : `INSERT INTO list VALUES ('${step.key}', '${step.value}') ON CONFLICT DO UPDATE SET items = items || ',${step.value}'`;
 }
 
 /** Each fault lasts `FAULT_MS`. */
@@ -167,17 +233,19 @@ async function play(t: Test, rounds: number, bundle = BUNDLE): Promise<Workload>
     }
   };
   const clients = Array.from({ length: CLIENTS }, (_, nth) => workload.runClient(nth));
-  await Promise.all([...clients, strike().finally(() => (workload.isOver = true))]);
+  const drivers = Array.from({ length: DRIVERS }, (_, nth) => workload.runDriver(nth));
+  await Promise.all([...clients, ...drivers, strike().finally(() => (workload.isOver = true))]);
   await cluster.untilLed();
   await workload.readAll(new HranaSession(() => first));
   return workload;
 }
 
 await t.test("the total never changes, and the history is strictly serializable", async (t) => {
-  const { history, totals } = await play(t, ROUNDS);
+  const { history, totals, done } = await play(t, ROUNDS);
   const count = (wanted: string): number => history.filter(({ outcome }) => outcome === wanted).length;
   t.comment(`${count("committed")} committed, ${count("aborted")} aborted, ${count("unknown")} unknown`);
   t.ok(count("committed") > 100 * ROUNDS);
+  t.ok(Math.min(...Object.values(done)) >= ROUNDS, JSON.stringify(done));
   t.strictSame([...totals], [ACCOUNTS * BALANCE]);
   t.equal(findAnomaly(history), null);
 });

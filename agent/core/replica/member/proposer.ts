@@ -411,9 +411,10 @@ export class Proposer {
     const mayBlock = isIndivisible(write);
     const { passed, error } = await store.dryRun(candidates.map(commandOf), {
       limit: this.dryRunLimit(writtenBytesMax(mayBlock, store)),
-      timeoutMs: Math.min(mayBlock ? INDIVISIBLE_DRY_RUN_MS : DRY_RUN_MS, remainingMs),
+      timeoutMs: Math.min(DRY_RUN_MS, remainingMs),
+      migrationMs: mayBlock ? Math.min(INDIVISIBLE_DRY_RUN_MS, remainingMs) : undefined,
       // An expensive write also blocks the other writes of its own batch.
-      blockedMs: () => (mayBlock ? 0 : this.#queue.waitedMs(first.proposal.writes.length > 1 ? null : first)),
+      blockedMs: () => this.#queue.waitedMs(first.proposal.writes.length > 1 ? null : first),
       isLate: (nth) => candidates.flatMap(deadlinesOf)[nth]?.hasPassed === true,
       signal,
     });

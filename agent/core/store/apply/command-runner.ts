@@ -54,13 +54,15 @@ const OTHER_RESULTS = errorResult(
   "The transaction was rolled back, because the time zone or the captured tables changed while it was open. Try again.",
 );
 const MAY_DEFINE = /create|drop|alter/i;
-const SCHEMA_VERSION = "PRAGMA schema_version";
+export const SCHEMA_VERSION = "PRAGMA schema_version";
 
 /**
  * Executes SQL deterministically. Each write runs with its batch's time and random seed and with a reset connection, so the results and the
  * data do not depend on the node's history.
  */
 export class CommandRunner {
+  /** If set, it is called before each statement of a write. */
+  onStatement: ((sql: string) => void) | null = null;
   readonly #file: DatabaseFile;
   readonly #capture: Capture;
   /** The source of randomness for SQL functions. Writes use their batch's seed. Queries are not replicated, so they use the operating system. */
@@ -243,6 +245,7 @@ export class CommandRunner {
   }
 
   #tryStatement(statement: SqlStatement, budget: ResultBudget, isEnd: boolean): StatementResult {
+    this.onStatement?.(statement.sql);
     const drawnBefore = this.#file.internals.drawnBytes();
     const rowidBefore = this.#file.connection.lastInsertRowid;
     try {

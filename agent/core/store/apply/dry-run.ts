@@ -7,11 +7,11 @@ import { refuseDoubleQuotedText } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { withMemoryLimit } from "../engine/sqlite-wasm.ts";
 import { checkStatement } from "../sql/sql-check.ts";
-import { mayHoldQuotedText, readSqlShape } from "../sql/sql-shape.ts";
+import { changesSchema, mayHoldQuotedText, readSqlShape, readVerb } from "../sql/sql-shape.ts";
 import type { DryRunLimit } from "../store.ts";
 import type { DryRun } from "../worker-protocol.ts";
 import type { AppFile } from "./app-file.ts";
-import { TransactionLostError } from "./command-runner.ts";
+import { SCHEMA_VERSION, TransactionLostError } from "./command-runner.ts";
 
 const LOSES_TRANSACTION = "The write was not applied: an AUTOINCREMENT table is out of rowids.";
 
@@ -32,9 +32,22 @@ function writesTooMuch(bytesMax: number): string {
  */
 export function dryRun(app: AppFile, options: DryRun): void {
   const rollBack = beginTrial(app.file);
+  app.runner.onStatement = options.isMigrating && watchMigration(app.file, options.isMigrating);
   const refusal = withinLimit(app.file, options.limit, () => runBatches(app, options));
+  app.runner.onStatement = null;
   rollBack();
   if (refusal !== null) throw refusal;
+}
+
+/** Returns the function that keeps `DryRun.isMigrating` up to date. */
+function watchMigration(file: DatabaseFile, isMigrating: Int32Array): (sql: string) => void {
+  let versionBefore: number | null = null;
+  return (sql) => {
+    const mayChange = changesSchema(readVerb(sql).verb);
+    if (mayChange) versionBefore ??= file.readNumber(SCHEMA_VERSION);
+    const hasChanged = versionBefore !== null && versionBefore !== file.readNumber(SCHEMA_VERSION);
+    Atomics.store(isMigrating, 0, Number(mayChange || hasChanged));
+  };
 }
 
 /** Begins work that will never be committed. Returns the function that rolls it back. */

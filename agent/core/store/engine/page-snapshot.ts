@@ -2,6 +2,7 @@ import fs from "node:fs";
 import { dirname } from "node:path";
 import { systemErrorCode } from "../../../platform/files/directory.ts";
 import { PAGE_BYTES, PRESERVED_PAGES_MAX } from "../data/limits.ts";
+import { sharedCells } from "../data/shared-cells.ts";
 import { pageOffsetInWal, readWalPages } from "./read-wal.ts";
 import { withFile, writeWhole } from "./sync-files.ts";
 
@@ -39,10 +40,6 @@ export function hasEnded({ status }: SnapshotHandle): boolean {
 
 export function endSnapshot({ status }: SnapshotHandle): void {
   Atomics.store(status, 0, 1);
-}
-
-function sharedCells(count: number): Int32Array {
-  return new Int32Array(new SharedArrayBuffer(count * Int32Array.BYTES_PER_ELEMENT));
 }
 
 /** Reads the pages of a snapshot, on any thread. */

@@ -9,6 +9,7 @@ import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { writeBackup } from "../backup/write-backup.ts";
 import { endOfLoad, isHashRows } from "../command.ts";
 import { QUERIES_MAX, VACUUM_STEP_PAGES } from "../data/limits.ts";
+import { sharedCells } from "../data/shared-cells.ts";
 import {
   SNAPSHOT_FILES,
   type SnapshotManifest,
@@ -245,11 +246,18 @@ class SqliteStore extends StoreView implements Store {
   }
 
   async dryRun(batches: readonly BatchCommand<SqlWrite>[], options: DryRunOptions): Promise<DryRunResult> {
-    const started = new Int32Array(new SharedArrayBuffer(Int32Array.BYTES_PER_ELEMENT));
+    const { clock } = this.#options;
+    const { limit, timeoutMs, migrationMs, signal } = options;
+    const started = sharedCells(1);
+    const isMigrating = migrationMs === undefined ? null : sharedCells(1);
+    const isExempt = (): boolean => isMigrating !== null && Atomics.load(isMigrating, 0) === 1;
+    const dueMs = clock.nowMs() + timeoutMs;
+    const isLate = (): boolean =>
+      options.isLate(Atomics.load(started, 0)) || (!isExempt() && clock.nowMs() >= dueMs);
     try {
-      const call = this.#call("dryRun", { batches, limit: options.limit, started });
-      this.#timeouts.prioritize(call, options.blockedMs);
-      await this.#timeouts.limit(call, options, () => options.isLate(Atomics.load(started, 0)));
+      const call = this.#call("dryRun", { batches, limit, started, isMigrating });
+      this.#timeouts.prioritize(call, () => (isExempt() ? 0 : options.blockedMs()));
+      await this.#timeouts.limit(call, { timeoutMs: migrationMs ?? timeoutMs, signal }, isLate);
       return { passed: Atomics.load(started, 0) + 1, error: null };
     } catch (error) {
       return { passed: Atomics.load(started, 0), error };
