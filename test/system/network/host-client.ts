@@ -1,5 +1,6 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
+import { type AddressInfo, createServer } from "node:net";
 import { fileURLToPath } from "node:url";
 import type { AgentPlace, PlaceAnswer, PlaceRequest } from "../../harness/agent-place.ts";
 import type { HostAnswer, HostRequest } from "./host-client-child.ts";
@@ -36,6 +37,14 @@ export class HostClient implements AgentPlace {
       if (this.#child.connected) this.#child.send({ ...request, id, url } satisfies HostRequest);
       else this.#failAll();
     });
+  }
+
+  /** Resolves with a port on this process's loopback that leads to `port` on the host's. */
+  async forward(port: number): Promise<number> {
+    const server = createServer({ pauseOnConnect: true }, (socket) => this.#child.send({ port }, socket));
+    this.#child.on("close", () => server.close());
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    return (server.address() as AddressInfo).port;
   }
 
   async end(): Promise<void> {

@@ -17,7 +17,7 @@ import { bothWays } from "./virtual-network.ts";
  * statement over HTTP. Others use the stock driver over WebSocket, for batches, transactions and slow reports.
  */
 
-const { createClient } = createRequire(`${pathOf(NPM_PACKAGES)}/`)("@libsql/client");
+const { createClient } = createRequire(`${pathOf(NPM_PACKAGES)}/`)("@libsql/client/ws");
 
 const ROUNDS = parameter("ROUNDS", 4);
 const CLIENTS = 14;
@@ -62,11 +62,10 @@ class Workload {
     }
   }
 
-  /** The first driver runs reports. */
-  async runDriver(nth: number): Promise<void> {
-    const client = createClient({ url: this.#agents[nth % 3].url.replace("http", "ws") });
+  async runDriver(port: number, runsReports: boolean): Promise<void> {
+    const client = createClient({ url: `ws://127.0.0.1:${port}` });
     while (!this.isOver) {
-      const way = nth === 0 ? "report" : below(2) === 0 ? "batch" : "transaction";
+      const way = runsReports ? "report" : below(2) === 0 ? "batch" : "transaction";
       const planned = this.#planSteps(way === "report");
       const record = { called: performance.now(), outcome: "aborted" as ListTransaction["outcome"] };
       // Until the responses arrive, only the appends are known.
@@ -93,7 +92,7 @@ class Workload {
         record.outcome = "committed";
         this.done[way] += 1;
       } catch (error) {
-        if (error.code === "SQLITE_BUSY") record.outcome = "aborted";
+        if (["SQLITE_BUSY", "SQLITE_INTERRUPT"].includes(error.code)) record.outcome = "aborted";
         else if (error.code?.startsWith("SQLITE_")) throw error;
         await delay(100);
       }
@@ -233,8 +232,13 @@ async function play(t: Test, rounds: number, bundle = BUNDLE): Promise<Workload>
     }
   };
   const clients = Array.from({ length: CLIENTS }, (_, nth) => workload.runClient(nth));
-  const drivers = Array.from({ length: DRIVERS }, (_, nth) => workload.runDriver(nth));
-  await Promise.all([...clients, ...drivers, strike().finally(() => (workload.isOver = true))]);
+  const drivers = Array.from({ length: DRIVERS }, async (_, nth) => {
+    const port = await site.clients[nth % 3].forward(Number(new URL(cluster.agents[nth % 3].url).port));
+    await workload.runDriver(port, nth === 0);
+  });
+  await Promise.all(
+    [...clients, ...drivers, strike()].map((each) => each.finally(() => (workload.isOver = true))),
+  );
   await cluster.untilLed();
   await workload.readAll(new HranaSession(() => first));
   return workload;

@@ -11,6 +11,7 @@ export const MQTT_PORT = DEFAULT_PORTS.mqtts;
 export interface VirtualCluster {
   readonly network: VirtualNetwork;
   readonly cluster: TestCluster;
+  readonly clients: readonly HostClient[];
   /** Their hosts come after those of the agents. */
   readonly siteBrokers: readonly Mosquitto[];
 }
@@ -47,5 +48,5 @@ export async function startVirtualCluster(
   ];
   const cluster = await TestCluster.start(size, argsOf, { places: clients, knows, bundle });
   t.teardown(() => cluster.end());
-  return { network, cluster, siteBrokers };
+  return { network, cluster, clients, siteBrokers };
 }

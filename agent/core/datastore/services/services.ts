@@ -94,8 +94,10 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       const deadline = new Deadline(clock, timeoutMs);
       const send = () => datastore.transact(request, deadline);
       if (request.kind !== "begin") return send();
-      const waiting = beginning.get(request.client) ?? new Semaphore(BEGINNING_MAX);
-      beginning.set(request.client, waiting);
+      // A client's reports must not use up the turns of its sales.
+      const queue = `${request.isReadOnly} ${request.client}`;
+      const waiting = beginning.get(queue) ?? new Semaphore(BEGINNING_MAX);
+      beginning.set(queue, waiting);
       return waiting.run(send);
     },
     async query({ json, format }, { level, timeoutMs, signal }) {
