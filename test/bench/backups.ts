@@ -1,19 +1,31 @@
-import { readdirSync, readFileSync } from "node:fs";
 import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
+import { parseArgs } from "node:util";
 import { Shop, series } from "../harness/fleet/company.ts";
 import { Office } from "../harness/fleet/desk.ts";
+import { childPeakMib } from "./process-memory.ts";
 
-/** Measures what the backups of a 500 MB SQL database cost a site of one box. The fleet's server is on loopback, and there is no rate limit. */
+/**
+ * Measures what the backups of a 500 MB SQL database and its restore cost a site of one box. The fleet's server is on loopback, and there is
+ * no rate limit.
+ *
+ *     --scale 2      multiplies the number of rows
+ *     --scattered    new rows go into all pages of the index, and not only into its last ones
+ */
+const { values: flags } = parseArgs({
+  options: {
+    scale: { type: "string", default: "1" },
+    scattered: { type: "boolean", default: false },
+  },
+});
 
-const ROWS = 2_000_000;
+const ROWS = 2_000_000 * Number(flags.scale);
 const BATCH = 20_000;
 const MB = 1e6;
 /** About 250 bytes, which compress to half. */
 const SALE = "abs(random() % 10000), hex(randomblob(108))";
-/** With `--scattered`, new rows go into all pages of the index, and not only into its last ones. */
-const AT = process.argv.includes("--scattered") ? "unixepoch() + i" : "unixepoch()";
+const AT = flags.scattered ? "unixepoch() + i" : "unixepoch()";
 
 const cleanups: (() => unknown)[] = [];
 
@@ -21,21 +33,6 @@ async function bytesIn(directory: string): Promise<number> {
   const entries = await readdir(directory, { recursive: true });
   const files = await Promise.all(entries.map((name) => stat(join(directory, name))));
   return files.reduce((sum, file) => sum + (file.isFile() ? file.size : 0), 0);
-}
-
-/** Returns the peak memory of the process's running children in MiB, or 0 if it has none. */
-function childPeakMib(pid: number | undefined): number {
-  try {
-    const children = readdirSync(`/proc/${pid}/task`).flatMap(
-      (task) => readFileSync(`/proc/${pid}/task/${task}/children`, "utf8").match(/\d+/g) ?? [],
-    );
-    const peakOf = (child: string) =>
-      /VmHWM:\s+(\d+)/.exec(readFileSync(`/proc/${child}/status`, "utf8"))?.[1];
-    return Math.max(0, ...children.map((child) => Number(peakOf(child) ?? 0) / 1024));
-  } catch {
-    // A child has ended meanwhile.
-    return 0;
-  }
 }
 
 try {
@@ -87,6 +84,9 @@ try {
     );
   await measure("1 % updated at random", backUp);
   console.log(await office.run("--site 0421 backup list"));
+
+  await office.run("backup create sales.db", ...shop.box.adminFlags);
+  await measure("restore", () => office.run("restore sales.db --yes --no-backup", ...shop.box.adminFlags));
 } finally {
   for (const cleanup of cleanups.reverse()) await cleanup();
 }

@@ -1,4 +1,4 @@
-import { readFileSync } from "node:fs";
+import { readdirSync, readFileSync } from "node:fs";
 
 /** The current memory of a process, in MiB (proc(5), smaps_rollup). */
 export interface ProcessMemory {
@@ -22,4 +22,22 @@ export function cpuMsOf(pid: number): number {
   const stat = readFileSync(`/proc/${pid}/stat`, "utf8");
   const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
   return (Number(fields[11]) + Number(fields[12])) * 10;
+}
+
+/** Returns the peak memory in MiB of the process's running children whose command line has `word`, or 0 if there is none. */
+export function childPeakMib(pid: number | undefined, word = ""): number {
+  try {
+    const children = readdirSync(`/proc/${pid}/task`).flatMap(
+      (task) => readFileSync(`/proc/${pid}/task/${task}/children`, "utf8").match(/\d+/g) ?? [],
+    );
+    const matching = children.filter((child) =>
+      readFileSync(`/proc/${child}/cmdline`, "utf8").includes(word),
+    );
+    const peakOf = (child: string) =>
+      /VmHWM:\s+(\d+)/.exec(readFileSync(`/proc/${child}/status`, "utf8"))?.[1];
+    return Math.max(0, ...matching.map((child) => Number(peakOf(child) ?? 0) / 1024));
+  } catch {
+    // A child has ended meanwhile.
+    return 0;
+  }
 }

@@ -1,5 +1,6 @@
 import { cp } from "node:fs/promises";
 import { setTimeout as delay } from "node:timers/promises";
+import { parseArgs } from "node:util";
 import { Office } from "../harness/fleet/desk.ts";
 import { priceList } from "../harness/fleet/price-list.ts";
 import { seededRng } from "../harness/rng.ts";
@@ -7,14 +8,24 @@ import { TestCluster } from "../harness/test-cluster.ts";
 import { HostClient } from "../system/network/host-client.ts";
 import { inNetwork, OFFICE, putBehindNat } from "../system/network/nat.ts";
 import { type VirtualHost, VirtualNetwork } from "../system/network/virtual-network.ts";
+import { childPeakMib } from "./process-memory.ts";
 
 /**
  * Measures what a price list costs a site of three boxes, while a till sells. The site's router counts the bytes in both directions, with all
  * headers. The time runs from the start of the command until a query at the site returns the new prices.
+ *
+ *     --rows 500000    the length of the list
+ *     --rounds 3       how often each small change is measured
  */
-const ROWS = Number(process.env["TRIVET_ROWS"] ?? 50_000);
-const CHANGED = 100;
-const ROUNDS = 5;
+const { values: options } = parseArgs({
+  options: {
+    rows: { type: "string", default: "50000" },
+    rounds: { type: "string", default: "5" },
+  },
+});
+
+const ROWS = Number(options.rows);
+const CHANGES = { "one price changes": 1, "100 prices change": 100 };
 const SALE_MS = 20;
 const QUIET_MS = 3_000;
 
@@ -34,7 +45,11 @@ try {
     const [{ stats64 }] = JSON.parse((await inNetwork(router, "ip -json -statistics link show wan")).stdout);
     return stats64.rx.bytes + stats64.tx.bytes;
   };
-  const office = await Office.openAt({ teardown }, { address: OFFICE, enter: outside.enter }, "0421");
+  const office = await Office.openAt(
+    { teardown },
+    { address: OFFICE, enter: outside.enter, timeoutMs: 600_000 },
+    "0421",
+  );
   await office.server.startRegistry();
   await cp(office.path("secrets/artifact.key.pem"), office.path("keys/shop.pem"));
   const places = hosts.map((host) => new HostClient(host));
@@ -49,43 +64,57 @@ try {
 
   const rng = seededRng(2);
   const prices = Array.from({ length: ROWS }, () => 1 + rng.below(5_000));
-  const measure = async (what: string): Promise<void> => {
-    await office.write({ "products.csv": priceList(ROWS, (nth) => prices[nth] ?? 0) });
+  const measure = async (what: string, changedRow = 0): Promise<void> => {
+    const csv = priceList(ROWS, (nth) => prices[nth] ?? 0);
+    await office.write({ "products.csv": csv });
+    // The query reads one row, because a scan would hold up the sales itself.
+    const [sku] = csv.split("\n")[1 + changedRow]?.split(",") ?? [];
+    const readPrice = async (): Promise<unknown> =>
+      (await box.query(`SELECT cents FROM product WHERE sku = '${sku}'`)).results?.[0]?.values?.[0]?.[0];
     await delay(QUIET_MS);
     const bytes = await countBytes();
     const startMs = performance.now();
-    const total = prices.reduce((sum, each) => sum + each);
     let isDone = false;
     let slowestMs = 0;
+    let deskMib = 0;
     const sell = async (): Promise<void> => {
       for (; !isDone; await delay(SALE_MS)) {
         const beganMs = performance.now();
         const answer = await box.execute(["INSERT INTO sale DEFAULT VALUES"]);
         if (answer.status !== 200) throw new Error(`a sale has failed: ${answer.error}`);
         slowestMs = Math.max(slowestMs, performance.now() - beganMs);
+        deskMib = Math.max(deskMib, childPeakMib(process.pid, "publish"));
       }
     };
     const selling = sell();
     const publishing = office.run("table publish product products.csv");
-    while ((await box.query("SELECT sum(cents) FROM product")).results?.[0]?.values?.[0]?.[0] !== total)
-      await delay(100);
+    while ((await readPrice()) !== prices[changedRow]) await delay(100);
     const seconds = (performance.now() - startMs) / 1_000;
     await publishing;
     isDone = true;
     await selling;
     await delay(QUIET_MS);
     const kb = ((await countBytes()) - bytes) / 1_000;
-    console.log(`| ${what} | ${kb.toFixed(1)} kB | ${seconds.toFixed(1)} s | ${slowestMs.toFixed(0)} ms |`);
+    const figures = [
+      `${kb.toFixed(1)} kB`,
+      `${seconds.toFixed(1)} s`,
+      `${slowestMs.toFixed(0)} ms`,
+      `${deskMib.toFixed(0)} MiB`,
+    ];
+    console.log(`| ${what} | ${figures.join(" | ")} |`);
   };
 
-  console.log(`\n| ${ROWS} rows | over the uplink | in effect after | slowest sale |\n|---|---|---|---|`);
+  console.log(
+    `\n| ${ROWS} rows | over the uplink | in effect after | slowest sale | the command's memory |\n|---|---|---|---|---|`,
+  );
   await measure("the first load");
-  for (let round = 0; round < ROUNDS; round++) {
-    const chosen = new Set<number>();
-    while (chosen.size < CHANGED) chosen.add(rng.below(ROWS));
-    for (const nth of chosen) prices[nth] = (prices[nth] ?? 0) + 1 + rng.below(500);
-    await measure(`${CHANGED} prices change`);
-  }
+  for (const [what, count] of Object.entries(CHANGES))
+    for (let round = 0; round < Number(options.rounds); round++) {
+      const chosen = new Set<number>();
+      while (chosen.size < count) chosen.add(rng.below(ROWS));
+      for (const nth of chosen) prices[nth] = (prices[nth] ?? 0) + 1 + rng.below(500);
+      await measure(what, Math.min(...chosen));
+    }
   for (const nth of prices.keys()) prices[nth] = (prices[nth] ?? 0) + 1;
   await measure("every price changes");
 } finally {
