@@ -9,6 +9,7 @@ import {
 } from "../../protocol/apps/release.ts";
 import { packRows, unpackRows } from "../../protocol/apps/rows-blob.ts";
 import type { Upload } from "../fleet/registry.ts";
+import { LineSet } from "./line-set.ts";
 import type { PublishedApp } from "./published-app.ts";
 
 /** Compares the lists of published tables at the desk, and makes their patches. See `rows-blob.ts` for the lines. */
@@ -40,43 +41,57 @@ export function findTable(
   return tables?.find((table) => table.name.toLowerCase() === name.toLowerCase());
 }
 
-/** Resolves with the lines of a list's rows, or with null if the registry has lost or altered them. */
-export async function readLines(
-  { repository }: PublishedApp,
-  { full }: List,
-): Promise<readonly string[] | null> {
+/** Resolves with a list's full blob, or with null if the registry has lost or altered it. */
+export async function readRows({ repository }: PublishedApp, { full }: List): Promise<Buffer | null> {
   const blob = await repository.read(full);
-  if (blob === null || describeBlob(blob).sha256 !== full.sha256) return null;
-  const lines: string[] = [];
-  for await (const line of unpackRows(blob)) lines.push(line);
-  return lines;
+  return blob !== null && describeBlob(blob).sha256 === full.sha256 ? blob : null;
 }
 
-export function compareLists(
+/** The old lines are never all in memory, and only the lines that differ are parsed. */
+export async function compareLists(
   before: List,
-  oldLines: readonly string[],
+  oldBlob: Buffer,
   after: TableSchema,
-  newLines: readonly string[],
-): Difference {
-  /** Returns the lines that the other list lacks, by their keys. Most lines are in both, and need no parsing. */
-  const ownOf = ({ columns, key }: TableSchema, lines: readonly string[], others: ReadonlySet<string>) => {
-    const places = key.map((name) => columns.findIndex((column) => column.name === name));
-    const keyOf = (row: readonly Value[]) => formatValues(places.map((nth) => row[nth] ?? null));
-    const own = lines.filter((line) => !others.has(line));
-    return new Map(own.map((line) => [keyOf(parseJson(line.slice(1)) as Value[]), line]));
-  };
-  const old = ownOf(before, oldLines, new Set(newLines));
-  const next = ownOf(after, newLines, new Set(oldLines));
-  const removals = [...old.keys()].flatMap((key) => (next.has(key) ? [] : `-${key}`));
-  const changed = old.size - removals.length;
-  const source =
-    haveSameColumns(before, after) &&
-    packRows({ from: before.full.sha256, previous: before.patch }, [...removals, ...next.values()]);
+  newLines: LineSet,
+): Promise<Difference> {
+  const oldKeyOf = createKeyReader(before);
+  const isKept = new Uint8Array(newLines.size);
+  const oldKeys = new LineSet();
+  for await (const line of unpackRows(oldBlob)) {
+    const nth = newLines.indexOf(line);
+    if (nth < 0) oldKeys.add(oldKeyOf(line));
+    else isKept[nth] = 1;
+  }
+
+  const newKeyOf = createKeyReader(after);
+  const written = newLines.sort((nth) => isKept[nth] === 0);
+  const isReplaced = new Uint8Array(oldKeys.size);
+  for (const nth of written) {
+    const old = oldKeys.indexOf(newKeyOf(newLines.at(nth)));
+    if (old >= 0) isReplaced[old] = 1;
+  }
+  const removed = oldKeys.sort((nth) => isReplaced[nth] === 0);
+  const changed = oldKeys.size - removed.length;
+
+  function* listPatch(): Generator<string> {
+    for (const nth of removed) yield `-${oldKeys.at(nth)}`;
+    for (const nth of written) yield newLines.at(nth);
+  }
+  const header = { from: before.full.sha256, previous: before.patch };
+  const source = haveSameColumns(before, after) && (await packRows(header, listPatch()));
   return {
-    added: next.size - changed,
+    added: written.length - changed,
     changed,
-    removed: removals.length,
+    removed: removed.length,
     patch: source ? { ...describeBlob(source), source } : null,
+  };
+}
+
+function createKeyReader({ columns, key }: TableSchema): (line: string) => string {
+  const places = key.map((name) => columns.findIndex((column) => column.name === name));
+  return (line) => {
+    const row = parseJson(line.slice(1)) as readonly Value[];
+    return formatValues(places.map((nth) => row[nth] ?? null));
   };
 }
 
@@ -95,10 +110,12 @@ export async function patchTables(
   const patchList = async (name: string, list: List): Promise<List> => {
     const before = findList(findTable(current?.tables, name), list.for);
     if (before?.full.sha256 === list.full.sha256) return { ...list, patch: before.patch };
-    const oldLines = before && (await readLines(app, before));
-    const newLines = await readLines(app, list);
-    const patch =
-      before && oldLines && newLines ? compareLists(before, oldLines, list, newLines).patch : null;
+    const oldBlob = before && (await readRows(app, before));
+    const newBlob = await readRows(app, list);
+    if (!before || !oldBlob || !newBlob) return { ...list, patch: null };
+    const newLines = new LineSet();
+    for await (const line of unpackRows(newBlob)) newLines.add(line);
+    const { patch } = await compareLists(before, oldBlob, list, newLines);
     if (patch) uploads.push(patch);
     return { ...list, patch };
   };

@@ -19,7 +19,7 @@ import { ANY_ARCHITECTURE } from "../apps/contents.ts";
 import type { PublishedApp } from "../apps/published-app.ts";
 import { Session } from "../apps/session.ts";
 import { type Proposal, planRelease, readBaseline, type ShipRequest, ship } from "../apps/ship.ts";
-import { compareLists, findList, findTable, haveSameColumns, readLines } from "../apps/table-lists.ts";
+import { compareLists, findList, findTable, haveSameColumns, readRows } from "../apps/table-lists.ts";
 import type { Upload } from "../fleet/registry.ts";
 import { claimTables, ownerOf, type TableClaim } from "./owners.ts";
 import { readPostgres } from "./read-postgres.ts";
@@ -139,14 +139,15 @@ async function replaceList(
   { table, source, conditions, before, declared, isForced }: Replacement,
 ): Promise<Edit> {
   const title = titleOf(table, conditions);
-  const oldLines = before && (await readLines(app, before));
-  const { schema, lines } = toList(table, source, declared ?? inferLayout(source, before, oldLines ?? []));
+  const oldBlob = before && (await readRows(app, before));
+  const { schema, lines } = toList(table, source, declared ?? (await inferLayout(source, before, oldBlob)));
   // A registry does not replace a blob that it has damaged, so the same rows need another hash.
-  const blob = packRows({ ...schema, ...(before && !oldLines && { replaces: before.full.sha256 }) }, lines);
+  const header = { ...schema, ...(before && !oldBlob && { replaces: before.full.sha256 }) };
+  const blob = await packRows(header, lines);
   const full = { ...describeBlob(blob), source: blob };
-  const difference = before && oldLines && compareLists(before, oldLines, schema, lines);
+  const difference = before && oldBlob && (await compareLists(before, oldBlob, schema, lines));
   if (before && !isForced) {
-    const lost = difference ? difference.removed : before.rows - lines.length;
+    const lost = difference ? difference.removed : before.rows - lines.size;
     const dropped = before.columns.find(({ name }) => placeOf(schema, name) < 0);
     const loss =
       lost > before.rows / 2
@@ -171,9 +172,9 @@ async function replaceList(
   const counts = difference ? ` (${added} added, ${changed} changed, ${removed} removed)` : "";
   return {
     table,
-    list: { for: conditions, ...schema, rows: lines.length, full, patch },
+    list: { for: conditions, ...schema, rows: lines.size, full, patch },
     uploads: patch ? [full, patch] : [full],
-    changes: [`${title}: ${count(lines.length, "row")}${counts}`, ...columns],
+    changes: [`${title}: ${count(lines.size, "row")}${counts}`, ...columns],
   };
 }
 

@@ -4,6 +4,7 @@ import { placeOf, type Source, type ValueType } from "../../cli/tables/source.ts
 import { parse } from "../../core/config/schema.ts";
 import { type Column, ROWS_BYTES_MAX, TABLE_SCHEMA, type TableSchema } from "../../protocol/apps/release.ts";
 import { ROW_BYTES_MAX } from "../../protocol/apps/rows-blob.ts";
+import { LINES_MAX, LineSet } from "../apps/line-set.ts";
 import { formatValues, type Value } from "../apps/table-lists.ts";
 import type { Layout } from "./table-schema.ts";
 
@@ -11,14 +12,14 @@ const TO_DECLARE = "To choose the columns yourself, pass a CREATE TABLE statemen
 const TO_CAST = "or cast them, as in COLUMN::text";
 
 /**
- * Returns the schema for the release, and the sorted lines of the source's full blob. Throws a `UsageError`, which lists the first rows
+ * Returns the schema for the release, and the lines of the source's full blob. Throws a `UsageError`, which lists the first rows
  * that do not fit the layout.
  */
 export function toList(
   table: string,
   source: Source,
   { columns, key }: Layout,
-): { readonly schema: TableSchema; readonly lines: readonly string[] } {
+): { readonly schema: TableSchema; readonly lines: LineSet } {
   const heading = `Cannot publish ${table} from ${source.title}:`;
   const schema = parse(
     TABLE_SCHEMA,
@@ -47,27 +48,31 @@ export function toList(
     isRequired: column.isRequired || key.includes(column.name),
   }));
   const isKey = columns.map(({ name }) => key.includes(name));
-  const rowsByKey = new Map<string, number>();
-  const lines: string[] = [];
+  const keys = new LineSet();
+  /** The row in which each of the keys has first appeared. Rows count from 1. */
+  const firstRows = new Uint32Array(LINES_MAX);
+  const lines = new LineSet();
   let bytes = 0;
   for (const [at, converted] of convertRows(source, fields, faults)) {
     // No field is a BLOB.
     const values = converted as readonly Value[];
     const refuse = (fault: string): void => faults.add(`${describeRow(source, at)}: ${fault}`);
-    const ownKey = formatValues(values.filter((_, nth) => isKey[nth]));
-    const first = rowsByKey.getOrInsert(ownKey, at);
-    if (first !== at) refuse(`the key ${ownKey.slice(1, -1)} is also in ${describeRow(source, first)}`);
-    if (values.includes(Infinity) || values.includes(-Infinity)) refuse("a number is infinite");
     const line = `+${formatValues(values)}`;
     const lineBytes = Buffer.byteLength(line);
-    if (lineBytes > ROW_BYTES_MAX) refuse(`it exceeds ${ROW_BYTES_MAX / 1024} KiB`);
     bytes += lineBytes + 1;
     if (bytes > ROWS_BYTES_MAX)
       throw new UsageError(`${heading} the rows exceed ${ROWS_BYTES_MAX / 2 ** 20} MiB`);
-    lines.push(line);
+    const ownKey = formatValues(values.filter((_, nth) => isKey[nth]));
+    const keyNumber = keys.add(ownKey);
+    firstRows[keyNumber] ||= at;
+    const first = firstRows[keyNumber];
+    if (first !== at) refuse(`the key ${ownKey.slice(1, -1)} is also in ${describeRow(source, first)}`);
+    if (values.includes(Infinity) || values.includes(-Infinity)) refuse("a number is infinite");
+    if (lineBytes > ROW_BYTES_MAX) refuse(`it exceeds ${ROW_BYTES_MAX / 1024} KiB`);
+    lines.add(line);
   }
   faults.assertNone();
-  return { schema, lines: lines.sort() };
+  return { schema, lines };
 }
 
 function toStoredType(type: ValueType): Column["type"] {

@@ -10,6 +10,7 @@ import { readSqlShape, splitStatements } from "../../core/store/sql/sql-shape.ts
 import { tokenizeSql } from "../../core/store/sql/sql-tokens.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { TableSchema } from "../../protocol/apps/release.ts";
+import { unpackRows } from "../../protocol/apps/rows-blob.ts";
 
 /** Decides a published table's columns. All functions throw a `UsageError` for bad input. */
 
@@ -58,15 +59,13 @@ export function readSchemas(path: string, wasm: SqliteWasm): ReadonlyMap<string,
  * Returns the layout for a source that has none declared. The columns of the list that it replaces keep their order and their types. The
  * other columns get the types that their values suggest, and the first column of a new table is its key.
  */
-export function inferLayout(
+export async function inferLayout(
   source: Source,
   before: TableSchema | undefined,
-  oldLines: readonly string[],
-): Layout {
+  oldBlob: Buffer | null | undefined,
+): Promise<Layout> {
   const key = before?.key ?? source.columns.slice(0, 1).map(({ name }) => name);
-  const oldRows = oldLines
-    .slice(0, OLD_ROWS_SAMPLED)
-    .map((line): readonly unknown[] => JSON.parse(line.slice(1)));
+  const oldRows = oldBlob ? await sampleRows(oldBlob) : [];
   const kept = (before?.columns ?? []).flatMap((column, nth): Layout["columns"] => {
     const own = source.columns[placeOf(source, column.name)];
     if (!own && !key.includes(column.name)) return [];
@@ -83,6 +82,15 @@ export function inferLayout(
     return [{ name, type: guessed ?? "TEXT", origin: "guessed", isRequired: false }];
   });
   return { columns: [...kept, ...added], key };
+}
+
+async function sampleRows(blob: Buffer): Promise<readonly (readonly unknown[])[]> {
+  const rows: (readonly unknown[])[] = [];
+  for await (const line of unpackRows(blob)) {
+    rows.push(JSON.parse(line.slice(1)));
+    if (rows.length === OLD_ROWS_SAMPLED) break;
+  }
+  return rows;
 }
 
 /** True if a column has only dates as SQLite writes them. Apps may rely on any other form that it has had, so that must stay. */

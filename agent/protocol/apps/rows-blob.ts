@@ -1,4 +1,6 @@
-import { brotliCompressSync, constants, createBrotliDecompress } from "node:zlib";
+import { buffer } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
+import { constants, createBrotliCompress, createBrotliDecompress } from "node:zlib";
 import * as v from "valibot";
 import { object, type Parsed, parse } from "../../core/config/schema.ts";
 import { splitLines } from "../../platform/async/split-lines.ts";
@@ -20,6 +22,7 @@ import { invalid, ROWS_BLOB, ROWS_BYTES_MAX, type TableSchema } from "./release.
 export const ROW_BYTES_MAX = 64 * 1024;
 /** A higher quality saves a few percent, but takes seconds. */
 const QUALITY = 6;
+const CHUNK_LENGTH = 32 * 1024;
 
 const PATCH_HEADER = object({
   /** The hash of the full blob to which the patch applies. */
@@ -28,10 +31,25 @@ const PATCH_HEADER = object({
 });
 export type PatchHeader = Parsed<typeof PATCH_HEADER>;
 
-/** A full blob's header is its schema, so that the blob's hash covers that too. */
-export function packRows(header: PatchHeader | TableSchema, lines: readonly string[]): Buffer {
-  const plain = `${[JSON.stringify(header), ...lines].join("\n")}\n`;
-  return brotliCompressSync(plain, { params: { [constants.BROTLI_PARAM_QUALITY]: QUALITY } });
+/** A full blob's header is its schema, so that the blob's hash covers that too. Only a few lines are in memory at a time. */
+export function packRows(header: PatchHeader | TableSchema, lines: Iterable<string>): Promise<Buffer> {
+  const params = {
+    [constants.BROTLI_PARAM_QUALITY]: QUALITY,
+    // Brotli would otherwise choose its method by the size of the first chunk.
+    [constants.BROTLI_PARAM_SIZE_HINT]: ROWS_BYTES_MAX,
+  };
+  return pipeline(joinLines(JSON.stringify(header), lines), createBrotliCompress({ params }), buffer);
+}
+
+function* joinLines(first: string, lines: Iterable<string>): Generator<string> {
+  let chunk = `${first}\n`;
+  for (const line of lines) {
+    chunk += `${line}\n`;
+    if (chunk.length < CHUNK_LENGTH) continue;
+    yield chunk;
+    chunk = "";
+  }
+  yield chunk;
 }
 
 /** Yields the lines after the header. Throws `release-failed` if the blob is malformed or too large. */

@@ -20,8 +20,8 @@ t.teardown(() => erp.kill("SIGQUIT").then(() => rm(directory, { recursive: true,
 /** Resolves with the lines that the sites would get. */
 async function publish(query: string, url = erp.url): Promise<readonly string[]> {
   using spool = new RowSpool(2 ** 20);
-  const sources = await readPostgres(url, [query], () => spool);
-  return sources.flatMap((source) => toList("item", source, inferLayout(source, undefined, [])).lines);
+  const [source] = await readPostgres(url, [query], () => spool);
+  return source ? [...toList("item", source, await inferLayout(source, undefined, null)).lines] : [];
 }
 
 await t.test("values arrive in the form that SQLite compares and sums", async (t) => {

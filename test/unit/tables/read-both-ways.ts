@@ -10,12 +10,13 @@ import { RowSpool } from "../../../agent/cli/tables/row-spool.ts";
 import { loadSqliteWasm } from "../../../agent/core/store/engine/sqlite-wasm.ts";
 import { toList } from "../../../agent/desk/tables/table-lines.ts";
 import { inferLayout, readSchemas } from "../../../agent/desk/tables/table-schema.ts";
-import { ROWS_BYTES_MAX } from "../../../agent/protocol/apps/release.ts";
+import { ROWS_BYTES_MAX, type TableSchema } from "../../../agent/protocol/apps/release.ts";
+import { packRows } from "../../../agent/protocol/apps/rows-blob.ts";
 
 /** Reads a file into the table `item`, as `trivet import` does and as `trivet table publish` does. */
 
 export type Rows = readonly Readonly<Record<string, unknown>>[];
-export type Published = ReturnType<typeof toList>;
+export type Published = { readonly schema: TableSchema; readonly lines: readonly string[] };
 
 export interface Options extends Partial<CsvFormat> {
   /** The definitions of the table's columns. Without them, the table is new. */
@@ -75,11 +76,10 @@ export async function publish(
   const schemas = options.columns
     ? await withFile(`CREATE TABLE item (${options.columns})`, async (path) => readSchemas(path, wasm))
     : null;
-  return toList(
-    "item",
-    source,
-    schemas?.get("item") ?? inferLayout(source, before?.schema, before?.lines ?? []),
-  );
+  const oldBlob = before && (await packRows(before.schema, before.lines));
+  const layout = schemas?.get("item") ?? (await inferLayout(source, before?.schema, oldBlob));
+  const { schema, lines } = toList("item", source, layout);
+  return { schema, lines: [...lines] };
 }
 
 export async function published(
