@@ -41,6 +41,7 @@ export interface RunningMember {
   readonly memberId: string;
   readonly replica: Replica;
   readonly store: Store;
+  readonly datastore: LocalDatastore;
   readonly sql: SqlService;
   stop(): Promise<void>;
 }
@@ -113,11 +114,13 @@ export class MemberSet {
       random,
       logger,
     });
+    const datastore = new LocalDatastore({ replica, transport, store, scope, clock });
     const member: RunningMember = {
       memberId,
       replica,
       store,
-      sql: clusterSql(new LocalDatastore({ replica, transport, store, scope, clock }), clock),
+      datastore,
+      sql: clusterSql(datastore, clock),
       stop: async () => {
         this.#running.delete(letter);
         void scope.close();

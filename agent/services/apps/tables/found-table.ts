@@ -1,6 +1,6 @@
 import { type SqlService, selectRows } from "../../../core/datastore/sql-service.ts";
 import { GUARD_PREFIX } from "../../../core/store/data/published.ts";
-import { asciiLowerCase, quoteText } from "../../../core/store/sql/sql-tokens.ts";
+import { asciiLowerCase, quoteText, tokenizeSql } from "../../../core/store/sql/sql-tokens.ts";
 import { TIMEOUT_MS } from "../site/app-record.ts";
 
 /** What a site's database has under a table's name. Names of columns are in lower case. */
@@ -14,6 +14,8 @@ export interface FoundTable {
   /** The SQL of what apps have added. */
   readonly indexes: readonly string[];
   readonly triggers: readonly string[];
+  /** True if an app's trigger, on any table, may write to this one. */
+  readonly isWrittenByTrigger: boolean;
   /** The columns of each UNIQUE constraint in `definition`. Only a site's own table has any. */
   readonly uniques: readonly (readonly string[])[];
   /** The tables with a foreign key that refers to this one. */
@@ -47,6 +49,7 @@ export async function findTable(sql: Pick<SqlService, "query">, name: string): P
       "i.name, lower(c.name)",
       `pragma_index_list(${table}) AS i, pragma_index_info(i.name) AS c WHERE i.origin = 'u'`,
     ),
+    list("name, sql", `sqlite_schema WHERE type = 'trigger' AND instr(lower(sql), lower(${table}))`),
   ].map((query) => `json(${query})`)})`;
   const json = String(
     await selectRows(sql, `SELECT ${schema}`, { level: "linearizable", timeoutMs: TIMEOUT_MS }),
@@ -58,6 +61,7 @@ export async function findTable(sql: Pick<SqlService, "query">, name: string): P
     columns = [],
     references = [],
     uniques = [],
+    mentions = [],
   ]: readonly Listed[] = JSON.parse(json);
   const sqlOf = (some: Listed) => some.map(([, each]) => each ?? "");
   const guards = triggers.filter(([each]) => asciiLowerCase(each).startsWith(GUARD_PREFIX));
@@ -72,6 +76,7 @@ export async function findTable(sql: Pick<SqlService, "query">, name: string): P
     guards: sqlOf(guards),
     indexes: sqlOf(indexes),
     triggers: sqlOf(triggers.filter((each) => !guards.includes(each))),
+    isWrittenByTrigger: sqlOf(mentions).some((trigger) => mayWrite(trigger, name)),
     uniques: [...new Set(uniques.map(([index]) => index))].map((index) =>
       uniques.flatMap(([each, column]) => (each === index ? (column ?? []) : [])),
     ),
@@ -79,4 +84,15 @@ export async function findTable(sql: Pick<SqlService, "query">, name: string): P
     hasOtherParentKey: references.some(([, column]) => column !== null && !key.includes(column)),
     isUnchanged: `${schema} = ${quoteText(json)}`,
   };
+}
+
+/** The words before the name of a table that a trigger writes to. A trigger cannot put a schema before that name. */
+const BEFORE_TARGET = /(?:\binto|\bupdate|^update or \w+|\bdelete from)$/i;
+
+function mayWrite(trigger: string, table: string): boolean {
+  const tokens = tokenizeSql(trigger);
+  const isTarget = (at: number): boolean =>
+    asciiLowerCase(tokens.text(at)) === asciiLowerCase(table) &&
+    BEFORE_TARGET.test([3, 2, 1].map((back) => tokens.text(at - back)).join(" "));
+  return tokens.findIndex(isTarget) >= 0;
 }

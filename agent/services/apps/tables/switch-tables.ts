@@ -3,6 +3,7 @@ import type { SqlService } from "../../../core/datastore/sql-service.ts";
 import { asciiLowerCase, quoteName } from "../../../core/store/sql/sql-tokens.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { type List, REMOVED_AT, releaseFailed } from "../../../protocol/apps/release.ts";
+import { type Comparison, compareRows, hasRow, isMissing, isOutdated } from "./compare-rows.ts";
 import { type FoundTable, findTable } from "./found-table.ts";
 import { defineGuards, dropGuards, isInEffect, type WantedTable } from "./guards.ts";
 import { internal, type Step, transact } from "./internal-sql.ts";
@@ -12,7 +13,8 @@ import type { TableCopy } from "./table-copy.ts";
 /**
  * The SQL that makes the tables that apps see equal to their copies. Usually a table is changed in place, and only in the rows that differ,
  * so a capture reports just those. No row is deleted from a table to which a foreign key refers, and no key is written. SQLite therefore
- * never has to look at the sales, however many there are, and no cascade can reach them.
+ * never has to look at the sales, however many there are, and no cascade can reach them. `compareRows` finds those rows beforehand, so
+ * the time for which sales wait grows only with their number.
  */
 
 const OLD_ROWS = "_trivet_old_rows";
@@ -28,21 +30,35 @@ interface Plan extends TableSwitch {
   readonly found: FoundTable;
 }
 
-/**
- * Switches all `tables` in one transaction. With `isThorough`, it also compares those whose guards say that they are up to date. Rejects like
- * `transact`.
- */
+interface Update extends Plan {
+  readonly list: List;
+  /** The result of `compareRows`. Null if the switch goes through all rows itself. */
+  readonly keysFence: Step | null;
+}
+
+export interface SwitchOptions {
+  /** True to compare also the tables whose guards say that they are up to date. */
+  readonly isThorough: boolean;
+  /** Called after the comparison, which may take long. It throws to give up the switch. */
+  readonly assertWanted: () => void;
+}
+
+/** Switches all `tables` in one transaction. Rejects like `transact`. */
 export async function switchTables(
   sql: Pick<SqlService, "execute" | "query">,
   tables: readonly TableSwitch[],
-  { isThorough }: { readonly isThorough: boolean },
+  { isThorough, assertWanted }: SwitchOptions,
 ): Promise<void> {
   const plans: Plan[] = [];
   for (const table of tables) plans.push({ ...table, found: await findTable(sql, table.name) });
   const removed = plans.filter(({ list }) => list === null);
-  const changed = plans.flatMap(({ list, ...plan }) =>
-    list && (isThorough || !isInEffect({ ...plan, list }, plan.found.guards)) ? { ...plan, list } : [],
-  );
+  const changed: Update[] = [];
+  for (const { list, ...rest } of plans) {
+    if (list === null) continue;
+    const plan = { ...rest, list };
+    if (!isThorough && isInEffect(plan, plan.found.guards)) continue;
+    changed.push({ ...plan, keysFence: canCompare(plan) ? await compareRows(sql, plan) : null });
+  }
   const changesColumns =
     removed.some((plan) => !isInEffect(plan, plan.found.guards)) ||
     changed.some(
@@ -50,19 +66,19 @@ export async function switchTables(
     );
   const switching = [...removed, ...changed].map(({ name }) => name);
   const probes = changesColumns ? await findProbes(sql, switching) : [];
-  const run = (rebuilds: (plan: Plan & { readonly list: List }) => boolean) =>
+  const run = (rebuilds: (plan: Update) => boolean) =>
     transact(sql, [
       // Foreign keys are off during a rebuild, and are all checked at the end. Either PRAGMA gives the write a migration's time limit.
       internal(changed.some(rebuilds) ? "PRAGMA foreign_keys = OFF" : "PRAGMA defer_foreign_keys = ON"),
       ...plans.map(({ copy, found }) => copy.fence(found.isUnchanged)),
+      ...changed.flatMap(({ keysFence }) => keysFence ?? []),
       ...removed.flatMap(remove),
-      ...changed.flatMap((plan) => update(plan, plan.list, rebuilds(plan))),
+      ...changed.flatMap((plan) => update(plan, rebuilds(plan))),
+      ...plans.map(({ copy }) => internal(`DROP TABLE IF EXISTS ${copy.changedKeys}`)),
       ...probes,
     ]);
   if (plans.length === 0) return;
-  const mustRebuild = ({ name, list, found }: (typeof changed)[number]) =>
-    found.definition !== null &&
-    (found.definition !== defineTable(name, list) || found.guards.length === 0 || found.hasOtherParentKey);
+  assertWanted();
   await run(mustRebuild).catch((error: unknown) => {
     // SQLite checks a unique index after each row, so two rows cannot swap their values in place.
     if (!isTrivetError(error, "release-failed") || !error.message.includes("UNIQUE")) throw error;
@@ -70,17 +86,28 @@ export async function switchTables(
   });
 }
 
-function update(plan: Plan, list: List, isRebuilt: boolean): readonly Step[] {
-  const { name, copy, found } = plan;
+function mustRebuild({ name, list, found }: Comparison): boolean {
+  if (found.definition === null) return false;
+  return found.definition !== defineTable(name, list) || found.guards.length === 0 || found.hasOtherParentKey;
+}
+
+/** A trigger that writes to the table may change any row, so the switch has to check them all. */
+function canCompare(plan: Comparison): boolean {
+  return plan.found.definition !== null && !mustRebuild(plan) && !plan.found.isWrittenByTrigger;
+}
+
+function update(plan: Update, isRebuilt: boolean): readonly Step[] {
+  const { name, list, copy, found } = plan;
   const table = quoteName(name);
   const columns = list.columns.map((column) => quoteName(column.name));
   const key = list.key.map(quoteName);
-  const isInCopy = (compared: readonly string[]) =>
-    `EXISTS (SELECT 1 FROM ${copy.name} AS _new WHERE (${compared.map((each) => `_new.${each}`)}) IS (${compared.map((each) => `${table}.${each}`)}))`;
+  const mayDiffer = plan.keysFence && !isRebuilt ? `(${key}) IN (SELECT * FROM ${copy.changedKeys})` : "1";
   const others = columns.filter((column) => !key.includes(column));
   const own = [...others, REMOVED_AT];
   const next = [...others.map((each) => `excluded.${each}`), "NULL"];
-  const isRight = `(SELECT count(*) = ${list.rows} AND total(NOT ${isInCopy(columns)}) = 0 FROM ${table} WHERE ${REMOVED_AT} IS NULL)`;
+  const hasNone = (from: string, condition: string): string =>
+    `NOT EXISTS (SELECT 1 FROM ${from} AS _row WHERE ${mayDiffer} AND ${condition})`;
+  const isRight = `${hasNone(table, isOutdated(plan, "_row"))} AND ${hasNone(copy.name, isMissing(plan, "_row"))}`;
   const addAll = (statements: readonly string[]) =>
     isRebuilt ? statements.map((sql) => ({ sql, parameters: [] })) : [];
   return [
@@ -91,9 +118,9 @@ function update(plan: Plan, list: List, isRebuilt: boolean): readonly Step[] {
         ? rebuild(plan, list)
         : []),
     ...addAll(found.triggers),
-    removeRows(plan, `NOT ${isInCopy(key)}`),
+    removeRows(plan, `${mayDiffer} AND NOT ${hasRow(copy.name, key, table)}`),
     // Without a WHERE, SQLite would parse `ON` as part of a join. The alias lets a table be called `excluded`.
-    internal(`INSERT INTO ${table} AS _old (${columns}) SELECT ${columns} FROM ${copy.name} WHERE 1
+    internal(`INSERT INTO ${table} AS _old (${columns}) SELECT ${columns} FROM ${copy.name} WHERE ${mayDiffer}
       ON CONFLICT (${key}) DO UPDATE SET (${own}) = (${next}) WHERE (${own}) IS NOT (${next})`),
     ...addAll([...found.indexes, ...defineUniques(plan, list)]),
     ...(found.triggers.length > 0
@@ -116,11 +143,12 @@ function remove(plan: Plan): readonly Step[] {
   ];
 }
 
+/** The plus sign keeps SQLite from preferring an app's index on that column to the primary key. */
 function removeRows({ name, found }: Plan, condition: string): Step {
   return internal(
     found.children.length === 0
       ? `DELETE FROM ${quoteName(name)} WHERE ${condition}`
-      : `UPDATE ${quoteName(name)} SET ${REMOVED_AT} = datetime() WHERE ${REMOVED_AT} IS NULL AND ${condition}`,
+      : `UPDATE ${quoteName(name)} SET ${REMOVED_AT} = datetime() WHERE +${REMOVED_AT} IS NULL AND ${condition}`,
   );
 }
 

@@ -161,8 +161,7 @@ export class TableController {
       }
       // No copy changes until all rows have arrived, so a restore can still be undone while a download is stuck.
       for (const { list, copy } of switches) if (list !== null) await copy.load(list, fetch);
-      this.#assertWanted(app);
-      await switchTables(sql, switches, { isThorough });
+      await switchTables(sql, switches, { isThorough, assertWanted: () => this.#assertWanted(app) });
       this.#needed.delete(app.name);
     } finally {
       if (--this.#attempts === 0 && this.#cache.files.length > 0)

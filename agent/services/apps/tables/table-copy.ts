@@ -6,9 +6,12 @@ import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { type Blob, invalid, type List } from "../../../protocol/apps/release.ts";
 import { readPatchHeader, unpackRows } from "../../../protocol/apps/rows-blob.ts";
 import { internal, transact } from "./internal-sql.ts";
+import { type Write, walkSlices } from "./slices.ts";
 
 /** The rows of one write, as JSON. A sale waits for at most one such write. */
 const BATCH_LENGTH = 64 * 1024;
+/** The values that one write counts. */
+const COUNTED_VALUES = 60_000;
 /** A site that is further behind fetches the full blob. */
 const PATCHES_MAX = 10;
 
@@ -36,12 +39,15 @@ export class TableCopy {
   readonly table: string;
   /** The copy's name, as SQL. */
   readonly name: string;
+  /** The name, as SQL, of the table that `compareRows` fills and the switch drops. No other table's copy can have it. */
+  readonly changedKeys: string;
   readonly #sql: Pick<SqlService, "execute">;
   #state: string;
 
   private constructor(sql: Pick<SqlService, "execute">, table: string, state: string) {
     this.table = table;
     this.name = COPY_PREFIX + table;
+    this.changedKeys = `${COPY_PREFIX}_keys_${table}`;
     this.#sql = sql;
     this.#state = state;
   }
@@ -61,6 +67,7 @@ export class TableCopy {
   get removal(): readonly SqlStatement[] {
     return [
       internal(`DROP TABLE IF EXISTS ${this.name}`),
+      internal(`DROP TABLE IF EXISTS ${this.changedKeys}`),
       internal(`DELETE FROM ${COPIES} WHERE name = ?`, this.table),
     ];
   }
@@ -123,11 +130,16 @@ export class TableCopy {
       batch = [];
       length = 0;
     }
-    const count = internal(`SELECT count(*) FROM ${this.name}`);
-    const [[rows] = []] = await this.#write(`${sha256} ${nth}`, [...this.#change(list, batch), count]);
-    if (to === list.full.sha256 && rows !== list.rows)
-      throw invalid(`${this.table} has ${rows} rows instead of ${list.rows}`);
+    await this.#write(`${sha256} ${nth}`, this.#change(list, batch));
+    if (to === list.full.sha256) await this.#requireRows(list);
     await this.#write(to, []);
+  }
+
+  async #requireRows(list: List): Promise<void> {
+    const write: Write = (statements) => this.#write(this.#state, statements);
+    const sliceRows = Math.ceil(COUNTED_VALUES / list.columns.length);
+    const rows = await walkSlices(write, { table: this.name, order: list.key.map(quoteName), sliceRows });
+    if (rows !== list.rows) throw invalid(`${this.table} has ${rows} rows instead of ${list.rows}`);
   }
 
   #linesDone(sha256: string): number {
