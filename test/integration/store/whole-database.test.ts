@@ -1,5 +1,5 @@
 import { execFile } from "node:child_process";
-import { mkdir, mkdtemp, readdir, readFile, rm, stat, writeFile } from "node:fs/promises";
+import { mkdir, mkdtemp, readdir, readFile, rm, stat, truncate, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
@@ -368,6 +368,39 @@ t.test("an interrupted load changes nothing, and a copy of the node can finish i
   const again = await node.applyNext(loadEntry(id, 2, null));
   t.match(again, [{ kind: "changed", rowsAffected: Number }], "a retry is answered and does nothing");
   t.strictSame((await node.dump())["flat"], (await source.dump())["flat"]);
+});
+
+t.test("a database is assembled as its chunks arrive, or else by the final entry", async (t) => {
+  const source = await createNode(t, ["CREATE TABLE t (a)", "INSERT INTO t VALUES (randomblob(600000))"]);
+  const path = await temporaryPath(t);
+  await source.store.backUp(path, DATABASE);
+  const chunks = await Array.fromAsync(readChunks(path));
+  const node = await createNode(t);
+  const assembled = join(node.directory, "load.db");
+  const mishaps: Record<string, () => Promise<unknown>> = {
+    "the final entry has nothing left to write": async () =>
+      t.ok((await readFile(assembled)).equals(await readFile(path))),
+    "the file is lost": () => rm(assembled),
+    "the file is cut short": () => truncate(assembled, 4096),
+    "the node restarts": () => node.reopen(),
+  };
+  for (const [what, mishap] of Object.entries(mishaps)) {
+    await node.execute(["DROP TABLE IF EXISTS t"]);
+    const id = node.store.applied.index + 1;
+    await node.applyNext(sessionEntry);
+    for (const [nth, chunk] of chunks.entries()) await node.applyNext(loadEntry(id, nth + 1, chunk));
+    await mishap();
+    await node.applyNext(loadEntry(id, chunks.length + 1, null));
+    t.strictSame(await node.rows("SELECT hex(a) FROM t"), await source.rows("SELECT hex(a) FROM t"), what);
+  }
+
+  const id = node.store.applied.index + 1;
+  await node.applyNext(sessionEntry);
+  await node.applyNext(loadEntry(id, 1, chunks[0] ?? null));
+  await node.applyNext((index) =>
+    commandEntry(index, { kind: "open-session", owner: "client", timeMs: timeOf(index) + 11 * 60_000 }),
+  );
+  t.notMatch((await readdir(node.directory)).join(), /load/, "an abandoned load leaves no file");
 });
 
 t.test("a load cancels another unfinished load", async (t) => {

@@ -1,7 +1,7 @@
 import { hash } from "node:crypto";
 import { join } from "node:path";
 import { invariant } from "../../../platform/invariant.ts";
-import { LOAD_NAME } from "../backup/database-loader.ts";
+import { KEYS_LOAD_NAME } from "../backup/database-loader.ts";
 import { ReplacedFiles } from "../backup/replaced-files.ts";
 import { copyReservedTables, RESTORED_NAME, removeRestored, swapRestored } from "../backup/restored-file.ts";
 import { COMMAND, endOfLoad } from "../command.ts";
@@ -84,7 +84,7 @@ export class StateMachine {
     this.#replaced = new ReplacedFiles(wasm, directory, () => this.#state.revisionOf(REPLACED_KEY));
     this.#state = new StateFile(
       open("state.db", STATE_CACHE_KIB, STATE_SCHEMA),
-      join(directory, LOAD_NAME),
+      join(directory, KEYS_LOAD_NAME),
       () => this.#replaced.keepKeys(this.#state.file.connection),
     );
     this.#tidyReplaced(this.#state.file.committed.index);

@@ -1,21 +1,18 @@
-import { rmSync } from "node:fs";
-import { inflateRawSync } from "node:zlib";
-import { invariant } from "../../../platform/invariant.ts";
-import { LOAD_CHUNK_BYTES_MAX } from "../data/limits.ts";
 import { errorResult, SqliteError, StatementError, toErrorResult } from "../data/statement-error.ts";
 import { type LoadCommand, NOTHING_CHANGED, type StatementResult } from "../data/types.ts";
 import { requireIntact } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { type SqliteConnection, withReadOnly } from "../engine/sqlite-connection.ts";
-import { withFile, writeWhole } from "../engine/sync-files.ts";
+import { LoadFile } from "./load-file.ts";
 
 /** The chunks of unfinished loads, in log order. They are stored in the database so that snapshots include them. */
 export const LOAD_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_load (id INTEGER PRIMARY KEY, session INTEGER NOT NULL, chunk BLOB NOT NULL) STRICT",
 ] as const;
 
-/** The file in which the chunks are assembled. */
+/** The files in which the chunks of `app.db` and of `state.db` are assembled. */
 export const LOAD_NAME = "load.db";
+export const KEYS_LOAD_NAME = "load-keys.db";
 
 /** A load that is idle for this long counts as abandoned. Its sender gives up much sooner, once it has delivered no chunk for a minute. */
 const ABANDONED_AFTER_MS = 10 * 60_000;
@@ -32,7 +29,7 @@ type InstallDatabase = (source: SqliteConnection, command: LoadCommand) => numbe
 export class DatabaseLoader {
   readonly #file: DatabaseFile;
   readonly #install: InstallDatabase;
-  readonly #path: string;
+  readonly #assembled: LoadFile;
   /** Caches `waitingBytes`. Reset to undefined whenever the stored chunks change. */
   #waitingBytes: number | undefined;
 
@@ -40,9 +37,7 @@ export class DatabaseLoader {
   constructor(file: DatabaseFile, path: string, install: InstallDatabase) {
     this.#file = file;
     this.#install = install;
-    this.#path = path;
-    // Remove the file that a crash may have left.
-    rmSync(path, { force: true });
+    this.#assembled = new LoadFile(file, path);
   }
 
   /** The total size of the stored chunks. */
@@ -70,10 +65,11 @@ export class DatabaseLoader {
     } else if (!this.#hasBegun(owner)) return SUPERSEDED;
     if (chunk !== null) {
       this.#file.run("INSERT INTO _trivet_load VALUES (?, ?, ?)", [index, owner, chunk]);
+      this.#assembled.follow(owner, session.sequence === 1);
       return { ...NOTHING_CHANGED, rowsAffected: droppedBytes };
     }
     try {
-      const rowsAffected = this.#assemble(owner) ? this.#load(command) : 0;
+      const rowsAffected = this.#assembled.complete(owner) ? this.#load(command) : 0;
       this.#file.run("DELETE FROM _trivet_load WHERE session = ?", [owner]);
       return { ...NOTHING_CHANGED, rowsAffected };
     } catch (error) {
@@ -85,7 +81,7 @@ export class DatabaseLoader {
       this.#file.run("DELETE FROM _trivet_load WHERE session = ?", [owner]);
       return result;
     } finally {
-      rmSync(this.#path, { force: true });
+      this.#assembled.remove();
     }
   }
 
@@ -96,29 +92,16 @@ export class DatabaseLoader {
       "DELETE FROM _trivet_load WHERE abs(session) NOT IN (SELECT abs(id) FROM _trivet_sessions WHERE used_ms > ?)",
       [timeMs - ABANDONED_AFTER_MS],
     );
+    const { session } = this.#assembled;
+    if (session !== null && !this.#hasBegun(session)) this.#assembled.remove();
   }
 
   #hasBegun(session: number): boolean {
     return this.#file.readNumber("SELECT 1 FROM _trivet_load WHERE session = ? LIMIT 1", [session]) !== null;
   }
 
-  /** Writes the chunks to the temporary file. Returns false if all of them are empty. */
-  #assemble(session: number): boolean {
-    const chunks = "SELECT chunk FROM _trivet_load WHERE session = ? AND length(chunk) > 0 ORDER BY id";
-    let end = 0;
-    withFile(this.#path, "w", (output) =>
-      this.#file.read(chunks, [session], (row) => {
-        const chunk = row.readColumn(0);
-        invariant(chunk instanceof Uint8Array, "a chunk of a database is a blob");
-        end = writeWhole(output, inflate(chunk), end);
-        return true;
-      }),
-    );
-    return end > 0;
-  }
-
   #load(command: LoadCommand): number {
-    return withReadOnly(this.#file.connection.wasm, this.#path, (source) => {
+    return withReadOnly(this.#file.connection.wasm, this.#assembled.path, (source) => {
       requireDatabase(source);
       return this.#install(source, command);
     });
@@ -132,13 +115,5 @@ export function requireDatabase(source: SqliteConnection): void {
   } catch (error) {
     if (!(error instanceof SqliteError) || !error.isDamage) throw error;
     throw new StatementError("not-a-database", `The file is not a valid SQLite database: ${error.message}.`);
-  }
-}
-
-function inflate(chunk: Uint8Array): Uint8Array {
-  try {
-    return inflateRawSync(chunk, { maxOutputLength: LOAD_CHUNK_BYTES_MAX });
-  } catch {
-    throw new StatementError("not-a-database", "A chunk of the uploaded database cannot be decompressed.");
   }
 }
