@@ -203,6 +203,28 @@ t.test("a trigger that changes a row which the release leaves alone fails the sw
   }
 });
 
+t.test("a trigger that skips an insert, an update or a deletion fails the switch", async (t) => {
+  await publish(
+    "skipped",
+    await toList([
+      ["tea", 1, 1],
+      ["jam", 1, 1],
+    ]),
+  );
+  const next = await toList([
+    ["tea", 1, 2],
+    ["rum", 1, 1],
+  ]);
+  for (const event of ["INSERT", "UPDATE", "DELETE"]) {
+    const condition = event === "INSERT" ? "NEW.sku = 'rum'" : "1";
+    await run(
+      "DROP TRIGGER IF EXISTS skip",
+      `CREATE TRIGGER skip BEFORE ${event} ON skipped WHEN ${condition} BEGIN SELECT RAISE(IGNORE); END`,
+    );
+    await t.rejects(publish("skipped", next), /changes its rows/, event);
+  }
+});
+
 t.test("a comparison is void after", async (t) => {
   const first = await toList(rowsOf(() => 1));
   const rows = rowsOf((nth) => (nth === 0 ? 2 : 1));

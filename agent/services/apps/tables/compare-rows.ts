@@ -45,11 +45,6 @@ export function isOutdated({ list, copy }: Comparison, row: string): string {
   return `iif(${row}.${REMOVED_AT} IS NULL, NOT ${hasRow(copy.name, columns, row)}, ${hasRow(copy.name, key, row)})`;
 }
 
-/** Returns an SQL condition that is true for a row of the copy, named `row`, that the switch has to insert. */
-export function isMissing({ name, list }: Comparison, row: string): string {
-  return `NOT ${hasRow(quoteName(name), list.key.map(quoteName), row)}`;
-}
-
 /**
  * Fills `copy.changedKeys`. Resolves with a statement that fails its transaction if those keys can no longer be trusted, or with null if too
  * many rows differ. Rejects like `transact`.
@@ -81,7 +76,7 @@ export async function compareRows(
         `INSERT INTO ${copy.changedKeys} SELECT ${key} FROM (${slice}) AS _row WHERE ${differs}`,
     });
   await collect(quoteName(name), ["_rowid_"], isOutdated(comparison, "_row"));
-  await collect(copy.name, key, isMissing(comparison, "_row"));
+  await collect(copy.name, key, `NOT ${hasRow(quoteName(name), key, "_row")}`);
   const isComplete = Number(await write([internal(`SELECT ${hasRoom}`)])) === 1;
   return isComplete ? fence : null;
 }

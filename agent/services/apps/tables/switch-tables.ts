@@ -3,7 +3,7 @@ import type { SqlService } from "../../../core/datastore/sql-service.ts";
 import { asciiLowerCase, quoteName } from "../../../core/store/sql/sql-tokens.ts";
 import { isTrivetError } from "../../../platform/trivet-error.ts";
 import { type List, REMOVED_AT, releaseFailed } from "../../../protocol/apps/release.ts";
-import { type Comparison, compareRows, hasRow, isMissing, isOutdated } from "./compare-rows.ts";
+import { type Comparison, compareRows, hasRow, isOutdated } from "./compare-rows.ts";
 import { type FoundTable, findTable } from "./found-table.ts";
 import { defineGuards, dropGuards, isInEffect, type WantedTable } from "./guards.ts";
 import { internal, type Step, transact } from "./internal-sql.ts";
@@ -105,9 +105,9 @@ function update(plan: Update, isRebuilt: boolean): readonly Step[] {
   const others = columns.filter((column) => !key.includes(column));
   const own = [...others, REMOVED_AT];
   const next = [...others.map((each) => `excluded.${each}`), "NULL"];
-  const hasNone = (from: string, condition: string): string =>
-    `NOT EXISTS (SELECT 1 FROM ${from} AS _row WHERE ${mayDiffer} AND ${condition})`;
-  const isRight = `${hasNone(table, isOutdated(plan, "_row"))} AND ${hasNone(copy.name, isMissing(plan, "_row"))}`;
+  const expected = `SELECT count(*), 0 FROM ${copy.name} WHERE ${mayDiffer}`;
+  const actual = `SELECT total(${REMOVED_AT} IS NULL), total(${isOutdated(plan, "_row")}) FROM ${table} AS _row WHERE ${mayDiffer}`;
+  const isRight = `(${actual}) = (${expected})`;
   const addAll = (statements: readonly string[]) =>
     isRebuilt ? statements.map((sql) => ({ sql, parameters: [] })) : [];
   return [
