@@ -40,6 +40,11 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     script: "bulk.ts",
     env: AS_SERVICE,
   },
+  wide: {
+    about: "each feature through each interface, beside a peer or a floor, worst first",
+    script: "wide/main.ts",
+    env: AS_SERVICE,
+  },
   capture: { about: "what capturing a table adds to a write", script: "capture.ts", env: AS_SERVICE },
   mqtt: { about: "1,000 MQTT devices, against Mosquitto", script: "mqtt.ts", env: AS_SERVICE },
   collector: { about: "10,000 sites that send data to head office", script: "collector.ts" },

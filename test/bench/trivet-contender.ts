@@ -32,17 +32,21 @@ export class TrivetContender implements Contender {
   readonly #cluster: TestCluster;
   readonly #connections: Agent;
 
-  /** `beside` is the `trivet.mjs` of another build, to run instead of this one, and `node` is the Node for it. See `DqliteContender` for `disks`. */
+  /**
+   * `beside` is the `trivet.mjs` of another build, to run instead of this one, and `node` is the Node for it. See `DqliteContender` for `disks`.
+   * `argsOf` returns more arguments for the `nth` agent.
+   */
   static async start(
     beside?: string,
     node?: string,
     disks: readonly string[] = [],
+    argsOf: (nth: number) => readonly string[] = () => [],
   ): Promise<TrivetContender> {
     const ports = await freePorts(3);
     let key = "";
     const cluster = await TestCluster.start(
       3,
-      (name) => ["--key", key, "--etcd", `127.0.0.1:${ports[Number(name.slice(1)) - 1]}`],
+      (_, nth) => ["--key", key, "--etcd", `127.0.0.1:${ports[nth]}`, ...argsOf(nth)],
       {
         bundle: beside ?? BUNDLE,
         node,
