@@ -137,6 +137,11 @@ const PATCHES = [
   patch("cbor-x", /node_modules.cbor-x.decode\.js$/, [
     ["new TextDecoder()", 'new TextDecoder("utf-8", { ignoreBOM: true })'],
   ]),
+  // cbor-x reserves 4 times the room that a large value needs. V8 collects garbage by the bytes that were allocated, so every few large writes
+  // would cause a full collection. With this patch a large value just fits, and many small ones still make the buffer grow fourfold.
+  patch("cbor-x's encoder", /node_modules.cbor-x.encode\.js$/, [
+    ["Math.max((end - start) << 2, ", "Math.max(end - start + 4096, (position - start) << 2, "],
+  ]),
   // lossless-json appends to a string one character at a time, which takes 32 bytes of heap for each, so one large SQL value would exhaust
   // the store's thread. With this patch the library only checks a string, and `JSON.parse` decodes it.
   patch("lossless-json", /node_modules.lossless-json.lib.esm.parse\.js$/, [

@@ -39,7 +39,7 @@ const OPTIONS = { useRecords: false, structuredClone: false, mapsAsObjects: true
 const encoder = new Encoder(OPTIONS) as Encoder & { useBuffer(buffer: Buffer): void };
 const decoder = new Decoder(OPTIONS);
 const ENCODER_BYTES_MIN = 8_192;
-const ENCODER_BYTES_MAX = 1024 * 1024;
+const ENCODER_BYTES_MAX = 256 * 1024;
 
 /** Turns plain data into bytes, and back. */
 interface Syntax {
@@ -66,14 +66,8 @@ function codecOf<T>(write: Codec<T>["write"], read: Codec<T>["read"], syntax = C
   return { encode: (value) => syntax.print(write(value)), decode, tryDecode, write, read };
 }
 
-/**
- * Encodes CBOR. cbor-x grows its buffer to 4 times the size of a value, and never shrinks it. So the buffer is replaced after a large
- * value. A message that ends in a large body gets a buffer that just fits, because V8 collects garbage by the bytes that were allocated.
- */
+/** Encodes CBOR. cbor-x never shrinks its buffer, so that is replaced after a large value. */
 function printCbor(wire: unknown): Buffer {
-  const body = Array.isArray(wire) && wire.at(-1);
-  if (body instanceof Uint8Array && body.length > ENCODER_BYTES_MAX / 4)
-    encoder.useBuffer(Buffer.allocUnsafeSlow(body.length + ENCODER_BYTES_MIN));
   const encoded = encoder.encode(wire);
   if (encoded.buffer.byteLength > ENCODER_BYTES_MAX)
     encoder.useBuffer(Buffer.allocUnsafeSlow(ENCODER_BYTES_MIN));

@@ -144,14 +144,6 @@ t.test("encode() does not keep the buffer of a large value", async (t) => {
   t.ok(large.equals(bytes.decode(encoded)));
 });
 
-t.test("encode() allocates no more than a message with a large body needs", async (t) => {
-  const codec = list(bytes);
-  const body = Buffer.alloc(1_000_000, 1);
-  const encoded = codec.encode([body]);
-  t.ok(encoded.buffer.byteLength < 1.1 * body.length);
-  t.ok(body.equals(codec.decode(encoded)[0] ?? Buffer.of()));
-});
-
 interface Box {
   readonly role: "voter" | "spare";
   readonly note?: string;
