@@ -52,7 +52,9 @@ const TIME = /^(?:[01]?\d|2[0-4]):[0-5]\d(?::[0-5]\d(?:\.\d+)?)?(?: ?(?:Z|[+-](?
 
 /** Reads a date, with or without a time. A year of two digits is none, because its century is unknown. */
 function readDate(text: string, order: string): string | undefined {
-  const [, first = "", second = "", third = "", gap = "", time] = DATE.exec(text) ?? [];
+  const match = DATE.exec(text);
+  if (match === null) return undefined;
+  const [, first = "", second = "", third = "", gap = "", time] = match;
   let parts = [third, second, first];
   if (/^\d{4}$/.test(first)) parts = [first, second, third];
   else if (/^\D/.test(first) || (order === "mdy" && /^\d/.test(second))) parts = [third, first, second];
