@@ -53,3 +53,14 @@ t.test("SqlTokens matches nothing outside its range", async (t) => {
   }
   t.equal(tokens.length, 2);
 });
+
+t.test("tokenizeSql() keeps the tokens of each text apart from those of later texts", async (t) => {
+  const texts = Array.from({ length: 1_000 }, (_, nth) => `SELECT ${nth}`);
+  const all = texts.map((sql) => tokenizeSql(sql));
+  t.strictSame(
+    all.map((tokens) => tokens.written(tokens.length)),
+    texts,
+  );
+  t.equal(all[1]?.slice(-1).kind(0), null, "before its start");
+  t.equal(all[1]?.slice(0, 3).kind(2), null, "after its end");
+});

@@ -212,15 +212,40 @@ export function quoteText(text: string): string {
 export function tokenizeSql(sql: string, countMax = Infinity): SqlTokens {
   // Allocate for the worst case. Unused pages take no physical memory.
   const capacity = Math.min(sql.length, countMax);
+  const room = capacity > POOL_TOKENS / 2 ? newRoom(capacity) : poolFor(capacity);
+  const first = room.used;
+  for (let at = skipBlank(sql, 0); at < sql.length && room.used - first < countMax; room.used++)
+    at = skipBlank(sql, putToken(room, room.used, sql, at));
+  // With views, an index that is out of range cannot reach the tokens of another text.
   const columns: TokenColumns = {
+    tags: room.tags.subarray(first, room.used),
+    starts: room.starts.subarray(first, room.used),
+    ends: room.ends.subarray(first, room.used),
+  };
+  return new SqlTokens(sql, columns, 0, room.used - first);
+}
+
+/** Tokens are only ever appended, so those of earlier texts stay valid. */
+interface Room extends TokenColumns {
+  used: number;
+}
+
+/** Short texts share their arrays, because allocating those would take longer than finding the tokens. */
+const POOL_TOKENS = 1024;
+let pool = newRoom(0);
+
+function poolFor(capacity: number): Room {
+  if (pool.used + capacity > pool.tags.length) pool = newRoom(POOL_TOKENS);
+  return pool;
+}
+
+function newRoom(capacity: number): Room {
+  return {
     tags: new Uint8Array(capacity),
     starts: new Uint32Array(capacity),
     ends: new Uint32Array(capacity),
+    used: 0,
   };
-  let count = 0;
-  let at = skipBlank(sql, 0);
-  for (; at < sql.length && count < countMax; count++) at = skipBlank(sql, putToken(columns, count, sql, at));
-  return new SqlTokens(sql, columns, 0, count);
 }
 
 /** Punctuation. */
