@@ -16,6 +16,8 @@ export function withoutBrackets(hostname: string): string {
 
 /** Escapes control characters, so that the text can neither break a table nor control the terminal. */
 export function printable(text: string): string {
+  // A table has millions of texts, and `replace` is slow even if it finds nothing.
+  if (!/[^ -~]/.test(text)) return text;
   return text.replace(/\p{Cc}|\p{Zl}|\p{Zp}|\p{Bidi_Control}/gu, (character) => {
     const short = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }[character];
     return short ?? `\\u${(character.codePointAt(0) ?? 0).toString(16).padStart(4, "0")}`;
