@@ -11,7 +11,7 @@ import {
   splitLeadingFlags,
   UsageError,
 } from "./cli/command.ts";
-import { loadCommands, loadSections } from "./commands.ts";
+import { loadCommands, SECTIONS } from "./commands.ts";
 import { shrinkBufferPool } from "./platform/process/buffer-pool.ts";
 import { messageOf } from "./platform/trivet-error.ts";
 
@@ -20,7 +20,8 @@ const VERSION_FLAGS: readonly string[] = ["--version", "-v", "-V"];
 async function resolveInvocation(argv: readonly string[]): Promise<Invocation> {
   const [first = ""] = argv;
   const words = VERSION_FLAGS.includes(first) ? ["version", ...argv.slice(1)] : argv;
-  const subcommands = await loadCommands(words.find((word) => !HELP_WORDS.includes(word)));
+  const name = words.find((word) => !HELP_WORDS.includes(word));
+  const subcommands = name === undefined ? [] : await loadCommands(name);
   return findCommand({ name: "trivet", summary: "", subcommands }, words);
 }
 
@@ -37,7 +38,7 @@ async function run(invocation: Invocation, leading: readonly string[]): Promise<
     if (!args.has("help")) return (await command.run(args)) ?? EXIT_CODE.done;
   }
   const { commandHelpText, helpText } = await import("./cli/help-text.ts");
-  const text = path === "trivet" ? helpText(await loadSections(), showsAll) : commandHelpText(command, path);
+  const text = path === "trivet" ? helpText(SECTIONS, showsAll) : commandHelpText(command, path);
   const isRequested = isHelp || "run" in command;
   (isRequested ? process.stdout : process.stderr).write(text);
   return isRequested ? EXIT_CODE.done : EXIT_CODE.wrongUsage;

@@ -35,6 +35,9 @@ export interface Command extends Omit<CommandGroup, "subcommands"> {
   runWithoutSite?(args: ParsedArguments, site: string): Promise<void>;
 }
 
+/** A command that follows `trivet` directly. Its summary stands in `commands.ts`, so that the help lists it without loading it. */
+export type TopLevel<Each extends Command | CommandGroup> = Omit<Each, "summary">;
+
 export interface Table {
   readonly columns: readonly string[];
   /** As in `SqlResult`. */

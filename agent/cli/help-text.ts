@@ -1,12 +1,13 @@
 import { VERSION } from "../platform/version.ts";
-import { type Command, type CommandGroup, formatFlag, withCompanions } from "./command.ts";
+import { type Command, type CommandGroup, formatFlag, type TopLevel, withCompanions } from "./command.ts";
 
 const WIDTH = 100;
 
 /** A heading in `trivet help`, with the commands under it. */
 export interface HelpSection {
   readonly title: string;
-  readonly commands: CommandGroup["subcommands"];
+  /** By name. */
+  readonly commands: Readonly<Record<string, Pick<Command, "summary">>>;
   /** True if only `trivet help --all` lists the section. */
   readonly isHidden?: true;
 }
@@ -14,7 +15,9 @@ export interface HelpSection {
 /** Returns the output of `trivet help`, or with `showsAll` that of `trivet help --all`. */
 export function helpText(sections: readonly HelpSection[], showsAll: boolean): string {
   const shown = sections.filter(({ isHidden }) => showsAll || !isHidden);
-  const width = Math.max(...shown.flatMap(({ commands }) => commands.map(({ name }) => name.length)));
+  const width = Math.max(
+    ...shown.flatMap(({ commands }) => Object.keys(commands).map((name) => name.length)),
+  );
   return [
     `trivet ${VERSION}: a zero-ops edge agent that turns three ARM boxes into one highly available`,
     "Kubernetes and SQL cluster, managed from afar over MQTT",
@@ -24,7 +27,7 @@ export function helpText(sections: readonly HelpSection[], showsAll: boolean): s
     "",
     ...shown.flatMap(({ title, commands }) => [
       `${title}:`,
-      ...columns(commands.map(({ name, summary }) => [name.padEnd(width), summary])),
+      ...columns(Object.entries(commands).map(([name, { summary }]) => [name.padEnd(width), summary])),
       "",
     ]),
     "Each command has its own help: trivet help COMMAND",
@@ -84,7 +87,9 @@ export function wrap(text: string, width: number): string[] {
 }
 
 /** Returns the `trivet completion` command. `commands` returns the commands to complete, including this one. */
-export function completionCommand(loadCommands: () => Promise<CommandGroup["subcommands"]>): CommandGroup {
+export function completionCommand(
+  loadCommands: () => Promise<CommandGroup["subcommands"]>,
+): TopLevel<CommandGroup> {
   const shell = (name: string, preamble: string): Command => ({
     name,
     summary: `print the completion script for ${name}`,
@@ -95,7 +100,6 @@ export function completionCommand(loadCommands: () => Promise<CommandGroup["subc
   });
   return {
     name: "completion",
-    summary: "print a shell script that completes commands and flags",
     subcommands: [shell("bash", ""), shell("zsh", "autoload -U +X bashcompinit && bashcompinit\n")],
   };
 }

@@ -5,7 +5,14 @@ import { findTool } from "../../privileged/kubernetes-host/run-tool.ts";
 import type { KubernetesReport } from "../../services/kubernetes/report.ts";
 import { callAgent } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, explicitUrls, resolveApis } from "../api-flags.ts";
-import { type Command, type CommandGroup, JSON_FLAG, printLines, printResult } from "../command.ts";
+import {
+  type Command,
+  type CommandGroup,
+  JSON_FLAG,
+  printLines,
+  printResult,
+  type TopLevel,
+} from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { describeKubernetes, firstStatus, waitUntil } from "./status.ts";
@@ -90,8 +97,7 @@ function requireRegistryPackages(): void {
   );
 }
 
-export const addonCommand: CommandGroup = {
+export const addonCommand: TopLevel<CommandGroup> = {
   name: "addon",
-  summary: "list, enable or disable Kubernetes add-ons",
   subcommands: [list, switchCommand("enable"), switchCommand("disable")],
 };

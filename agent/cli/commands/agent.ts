@@ -4,16 +4,15 @@ import { systemClock } from "../../platform/clock.ts";
 import { createLineLogger, type LoggedLine } from "../../platform/logger.ts";
 import { findServiceManager } from "../../platform/process/service-manager.ts";
 import { agentSettings, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
-import { type Command, EXIT_CODE } from "../command.ts";
+import { type Command, EXIT_CODE, type TopLevel } from "../command.ts";
 
 /** The limits on the log that is kept in memory if there is no journal. */
 const LOG_LINES_MAX = 500;
 const LOG_LINE_LENGTH_MAX = 1_000;
 
 /** `trivet agent` runs one node in the foreground until a signal stops it. */
-export const agentCommand: Command = {
+export const agentCommand: TopLevel<Command> = {
   name: "agent",
-  summary: "run this box's agent",
   flags: SETTING_FLAGS,
   examples: {
     "trivet agent --data /var/lib/trivet --name shop-1": "runs a single-node cluster",

@@ -3,7 +3,7 @@ import type { JsonObject } from "../../platform/encoding/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
-import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
+import { type Command, JSON_FLAG, printResult, type TopLevel, UsageError } from "../command.ts";
 import { showStatus } from "../transfer.ts";
 
 const TIMEOUT_MS = 30_000;
@@ -11,9 +11,8 @@ const TIMEOUT_MS = 30_000;
 const READER_WAIT_MS = 600_000;
 const POLL_MS = 1_000;
 
-export const captureCommand: Command = {
+export const captureCommand: TopLevel<Command> = {
   name: "capture",
-  summary: "put a table's changes into the stream",
   operands: "TABLE",
   flags: [
     { name: "all", doc: "also send a reset, and then a snapshot with every row of the table" },

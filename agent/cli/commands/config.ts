@@ -6,7 +6,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings, formatDefault, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
-import { type Command, type CommandGroup, JSON_FLAG, printResult } from "../command.ts";
+import { type Command, type CommandGroup, JSON_FLAG, printResult, type TopLevel } from "../command.ts";
 import { wrap } from "../help-text.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { fetchTimeZone } from "../sql/sql-client.ts";
@@ -66,9 +66,8 @@ const timeZone: Command = {
   },
 };
 
-export const configCommand: CommandGroup = {
+export const configCommand: TopLevel<CommandGroup> = {
   name: "config",
-  summary: "print or validate an agent's settings, or show the cluster's time zone",
   subcommands: [show, check, example, timeZone],
 };
 

@@ -1,7 +1,15 @@
 import { readFile } from "node:fs/promises";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
-import { type Command, type CommandGroup, EXIT_CODE, printLines, printNote, UsageError } from "../command.ts";
+import {
+  type Command,
+  type CommandGroup,
+  EXIT_CODE,
+  printLines,
+  printNote,
+  type TopLevel,
+  UsageError,
+} from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { findBroken, listWorking, takeBaseline } from "../verify/baseline.ts";
 
@@ -65,8 +73,7 @@ const verify: Command = {
   },
 };
 
-export const hookCommand: CommandGroup = {
+export const hookCommand: TopLevel<CommandGroup> = {
   name: "hook",
-  summary: "check that an update has broken nothing on this box (run by its hooks)",
   subcommands: [record, verify],
 };

@@ -1,16 +1,15 @@
 import { count } from "../../platform/text/count.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
-import { type Command, JSON_FLAG, printResult } from "../command.ts";
+import { type Command, JSON_FLAG, printResult, type TopLevel } from "../command.ts";
 import { importRows } from "../sql/import-rows.ts";
 import { SqlClient } from "../sql/sql-client.ts";
 import { CSV_FLAGS, parseCsvFormat } from "../tables/csv-flags.ts";
 
 const IMPORT_TIMEOUT_MS = 60_000;
 
-export const importCommand: Command = {
+export const importCommand: TopLevel<Command> = {
   name: "import",
-  summary: "load a CSV file into a table",
   operands: "FILE TABLE",
   flags: [JSON_FLAG, API_FLAG, ...CSV_FLAGS],
   examples: {

@@ -9,7 +9,7 @@ import { runProgram } from "../../platform/process/run-program.ts";
 import { type Box, Installer } from "../../privileged/installer/installer.ts";
 import { createInstallerServer } from "../../privileged/installer/installer-server.ts";
 import { PROGRAM_COPY, SHIPPED_HOOKS } from "../../privileged/installer/transaction-file.ts";
-import type { Command, FlagSpec } from "../command.ts";
+import type { Command, FlagSpec, TopLevel } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
 
@@ -60,9 +60,8 @@ const FLAGS = {
   }),
 } as const satisfies Readonly<Record<string, FlagSpec>>;
 
-export const installerCommand: Command = {
+export const installerCommand: TopLevel<Command> = {
   name: "installer",
-  summary: "run firmware hooks for signed artifacts, as root; systemd starts it",
   flags: Object.values(FLAGS),
   examples: { "trivet update install app-12.tvt": "sends an artifact to the installer" },
   async run(args) {

@@ -21,6 +21,7 @@ import {
   printNote,
   printResult,
   refuseFlags,
+  type TopLevel,
   UsageError,
 } from "../command.ts";
 import { confirmNewKey, followNewKey, YES_FLAG } from "../confirm.ts";
@@ -168,9 +169,8 @@ const importKey: Command = {
   },
 };
 
-export const keyCommand: CommandGroup = {
+export const keyCommand: TopLevel<CommandGroup> = {
   name: "key",
-  summary: "create keys and certificates, and manage the cluster key and the recovery key",
   subcommands: [create, show, rotate, exportKey, importKey],
 };
 

@@ -21,13 +21,12 @@ import { apiServerUrls, type BoxSpec, parseBoxSpec } from "../../services/kubern
 import { callHost } from "../../services/kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../services/kubernetes/installation.ts";
 import { stampedGroups } from "../../services/kubernetes/kubeconfig-stamp.ts";
-import { type Command, type CommandGroup, parseChoice, UsageError } from "../command.ts";
+import { type Command, type CommandGroup, parseChoice, type TopLevel, UsageError } from "../command.ts";
 import { serveUntilIdle, startHelper } from "../root-helper.ts";
 import { DAYS_FLAG, readExpiryMs, recordCertificate } from "./key.ts";
 
-export const kubectlCommand: Command = {
+export const kubectlCommand: TopLevel<Command> = {
   name: "kubectl",
-  summary: "run kubectl against this box's API server (needs root), or against a site's",
   operands: "[ARGUMENTS]",
   isPassThrough: true,
   isRemote: true,
@@ -64,9 +63,8 @@ async function runProgram(path: string, words: readonly string[], env: NodeJS.Pr
   return code ?? 128 + constants.signals[signal as NodeJS.Signals];
 }
 
-export const kubeconfigCommand: Command = {
+export const kubeconfigCommand: TopLevel<Command> = {
   name: "kubeconfig",
-  summary: "print a kubeconfig with a new client certificate (run as root on a box)",
   flags: [
     {
       name: "user",
@@ -142,18 +140,16 @@ const importImages: Command = {
   },
 };
 
-export const imageCommand: CommandGroup = {
+export const imageCommand: TopLevel<CommandGroup> = {
   name: "image",
-  summary: "load container images into Kubernetes without a registry",
   subcommands: [importImages],
 };
 
 /** `fdName` must match the `FileDescriptorName` in `systemd/kubernetes/trivet-kubernetes.socket`. */
 const SOCKET = { fdName: "kubernetes", flag: "--standalone", idleMs: 20_000 };
 
-export const kubernetesHostCommand: Command = {
+export const kubernetesHostCommand: TopLevel<Command> = {
   name: "kubernetes-host",
-  summary: "run the agent's root helper for Kubernetes (started by systemd)",
   flags: [
     {
       name: "standalone",

@@ -17,6 +17,7 @@ import {
   printLines,
   printNote,
   type RemoteSite,
+  type TopLevel,
   UsageError,
 } from "../command.ts";
 
@@ -48,9 +49,8 @@ const FLAGS: readonly FlagSpec[] = [
   { name: "json", doc: "print each line as JSON" },
 ];
 
-export const logsCommand: Command = {
+export const logsCommand: TopLevel<Command> = {
   name: "logs",
-  summary: "print or search the log of a box's agent",
   flags: [...FLAGS, ONE_API_FLAG],
   examples: {
     "trivet logs --since 12h --grep leader": "also searches the agent's earlier runs, if systemd runs it",

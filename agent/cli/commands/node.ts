@@ -12,6 +12,7 @@ import {
   JSON_FLAG,
   type ParsedArguments,
   printResult,
+  type TopLevel,
   UsageError,
 } from "../command.ts";
 import { confirmNewKey, followNewKey, YES_FLAG } from "../confirm.ts";
@@ -222,9 +223,8 @@ const dismiss: Command = {
   },
 };
 
-export const nodeCommand: CommandGroup = {
+export const nodeCommand: TopLevel<CommandGroup> = {
   name: "node",
-  summary: "list, inspect, restart or remove nodes, or transfer leadership",
   subcommands: [list, show, restart, transfer, leave, remove, salvageCommand, dismiss],
 };
 

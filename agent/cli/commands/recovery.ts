@@ -1,7 +1,7 @@
 import type { RecoveryPlan } from "../../core/membership/lifecycle/recovery.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { ONE_API_FLAG } from "../api-flags.ts";
-import { type Command, JSON_FLAG, printResult, UsageError } from "../command.ts";
+import { type Command, JSON_FLAG, printResult, type TopLevel, UsageError } from "../command.ts";
 import { confirm, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 
@@ -15,9 +15,8 @@ const WARNINGS: Readonly<Record<string, string>> = {
     "This node's data will be replaced with the other nodes' data. Writes stored only on this node will be moved to its quarantine/ directory.",
 };
 
-export const recoverCommand: Command = {
+export const recoverCommand: TopLevel<Command> = {
   name: "recover",
-  summary: "recover from a lost quorum by removing the lost voters",
   flags: [
     {
       name: "keep",

@@ -25,6 +25,7 @@ import {
   printNote,
   printResult,
   refuseFlags,
+  type TopLevel,
   UsageError,
 } from "../command.ts";
 import { canAsk, confirm, YES_FLAG } from "../confirm.ts";
@@ -38,9 +39,8 @@ type Part = keyof typeof SUBJECTS;
 /** A backup usually arrives within this time of the moment that it shows. */
 const UPLOAD_MS = 60_000;
 
-export const restoreCommand: Command = {
+export const restoreCommand: TopLevel<Command> = {
   name: "restore",
-  summary: "replace the SQL tables, an app's volumes or all data with a backup",
   operands: "TIME|FILE",
   flags: [
     { name: "app", placeholder: "NAME", doc: "restore this app's volumes instead of the SQL tables" },

@@ -2,11 +2,10 @@ import type { AgentScore } from "../../core/status/agent-status.ts";
 import { alignedRight, drawTable, type TextColumn } from "../../platform/text/text-table.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, resolveApis } from "../api-flags.ts";
-import { type Command, JSON_FLAG, printLines } from "../command.ts";
+import { type Command, JSON_FLAG, printLines, type TopLevel } from "../command.ts";
 
-export const scoreCommand: Command = {
+export const scoreCommand: TopLevel<Command> = {
   name: "score",
-  summary: "show how suitable this box is for storing data, and how to improve it",
   flags: [API_FLAG, JSON_FLAG],
   examples: {
     "trivet score": "shows the local box's score",

@@ -3,7 +3,7 @@ import { READ_LEVELS } from "../../core/datastore/sql-service.ts";
 import { isReadOnly } from "../../core/store/sql/sql-check.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
-import { type Command, parseChoice, UsageError } from "../command.ts";
+import { type Command, parseChoice, type TopLevel, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { HranaConnection } from "../sql/hrana-connection.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
@@ -18,9 +18,8 @@ const TIMEOUT = durationFlag({
   maxMs: 10 * UNIT_MS.m,
 });
 
-export const sqlCommand: Command = {
+export const sqlCommand: TopLevel<Command> = {
   name: "sql",
-  summary: "run SQL on the cluster, from the command line, standard input or a prompt",
   operands: "[STATEMENT]",
   flags: [
     API_FLAG,

@@ -6,7 +6,15 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { requestApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { resolveClusterApis } from "../cluster-apis.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, parseChoice, printLines, UsageError } from "../command.ts";
+import {
+  type Command,
+  EXIT_CODE,
+  JSON_FLAG,
+  parseChoice,
+  printLines,
+  type TopLevel,
+  UsageError,
+} from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { parseStatus } from "../fetch-status.ts";
 import { formatStatus, type StatusResponse } from "../format-status.ts";
@@ -19,9 +27,8 @@ const FAILOVER_MS = 800;
 const WATCH_EVERY_MS = 1_000;
 const TIMEOUT = durationFlag({ name: "timeout", doc: "time limit for --wait", default: "60s", minMs: 0 });
 
-export const statusCommand: Command = {
+export const statusCommand: TopLevel<Command> = {
   name: "status",
-  summary: "show the state of the cluster, as one node sees it",
   flags: [
     API_FLAG,
     JSON_FLAG,

@@ -9,6 +9,7 @@ import {
   type ParsedArguments,
   printResult,
   refuseFlags,
+  type TopLevel,
   UsageError,
 } from "../command.ts";
 import { DEVICE_FLAGS, readDeviceFlags } from "../device-flags.ts";
@@ -47,10 +48,11 @@ interface Tokens {
 }
 
 /** Returns the `trivet token` command. `addToDocument` creates the tokens of `--device`, which head office keeps, and no cluster. */
-export function tokenCommand(addToDocument: (args: ParsedArguments) => Promise<void>): CommandGroup {
+export function tokenCommand(
+  addToDocument: (args: ParsedArguments) => Promise<void>,
+): TopLevel<CommandGroup> {
   return {
     name: "token",
-    summary: "manage the tokens that let in people, programs, devices and new nodes",
     subcommands: [createCommand(addToDocument), list, revoke, adopt],
   };
 }

@@ -2,7 +2,14 @@ import { drawTable } from "../../platform/text/text-table.ts";
 import type { VolumeList } from "../../services/kubernetes/report.ts";
 import { callAgent, getApi, parseResponse } from "../api-client.ts";
 import { API_FLAG, type ApiAddress, resolveApis } from "../api-flags.ts";
-import { type Command, type CommandGroup, JSON_FLAG, printLines, printResult } from "../command.ts";
+import {
+  type Command,
+  type CommandGroup,
+  JSON_FLAG,
+  printLines,
+  printResult,
+  type TopLevel,
+} from "../command.ts";
 import { confirm, YES_FLAG } from "../confirm.ts";
 import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
@@ -100,8 +107,7 @@ const remove = changeCommand({
   readBack: (copy, { setAside }) => (setAside.some((each) => each.copy === copy) ? null : `Deleted ${copy}.`),
 });
 
-export const volumeCommand: CommandGroup = {
+export const volumeCommand: TopLevel<CommandGroup> = {
   name: "volume",
-  summary: "list the apps' volumes, and decide about lost ones and old copies",
   subcommands: [list, reset, use, remove],
 };

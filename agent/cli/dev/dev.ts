@@ -8,7 +8,7 @@ import { alignedRight, drawTable, LiveScreen, type TextColumn } from "../../plat
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { ADMIN_KUBECONFIG } from "../../privileged/kubernetes-host/host.ts";
 import { DEFAULT_API } from "../api-flags.ts";
-import { type Command, printLines, UsageError } from "../command.ts";
+import { type Command, printLines, type TopLevel, UsageError } from "../command.ts";
 import { newClusterKey } from "../commands/key.ts";
 import { type BoxNetwork, inBox, setUpBoxNetwork } from "./dev-kubernetes.ts";
 import { DevNode, type DevNodeView } from "./dev-node.ts";
@@ -21,9 +21,8 @@ const DATA_DEFAULT = ".trivet/dev";
 const STOP_DEADLINE_MS = 8_000;
 const EVENTS_SHOWN = 6;
 
-export const devCommand: Command = {
+export const devCommand: TopLevel<Command> = {
   name: "dev",
-  summary: "run a local development cluster, one process per node",
   flags: [
     { name: "nodes", placeholder: "N", doc: `number of nodes, 1 to ${NODES_MAX} (default ${NODES_DEFAULT})` },
     {

@@ -10,15 +10,21 @@ import { isAboutChange } from "../../protocol/reports/change-problems.ts";
 import { SETTING_FLAGS } from "../agent-settings.ts";
 import { getApi, parseResponse } from "../api-client.ts";
 import { resolveApis } from "../api-flags.ts";
-import { type Command, JSON_FLAG, type ParsedArguments, printNote, UsageError } from "../command.ts";
+import {
+  type Command,
+  JSON_FLAG,
+  type ParsedArguments,
+  printNote,
+  type TopLevel,
+  UsageError,
+} from "../command.ts";
 import { type Box, readBox, toError } from "./box.ts";
 import { type CheckResult, runChecks } from "./checks.ts";
 import { isProblem } from "./diagnose.ts";
 import { printResults, resultOf } from "./print-results.ts";
 
-export const doctorCommand: Command = {
+export const doctorCommand: TopLevel<Command> = {
   name: "doctor",
-  summary: "check this box and its network, and say what to fix",
   isRemote: true,
   flags: [
     { name: "report", placeholder: "FILE", doc: "also write a file for a bug report, without secrets" },

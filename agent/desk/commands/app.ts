@@ -4,6 +4,7 @@ import {
   type ParsedArguments,
   parseChoice,
   parseCommaList,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import { appLogsCommand } from "../../cli/commands/logs.ts";
@@ -141,9 +142,8 @@ const LIMIT_FLAGS: readonly FlagSpec[] = [
 export const COMMON_FLAGS = [KEY_FLAG, REGISTRY_LOGIN_FLAG, ...BROKER_FLAGS];
 export const CHANGE_FLAGS = [SITES_FLAG, DEADLINE, ...COMMON_FLAGS];
 
-export const appCommand: CommandGroup = {
+export const appCommand: TopLevel<CommandGroup> = {
   name: "app",
-  summary: "deploy, watch and roll back the apps that run in the sites' Kubernetes",
   subcommands: [
     {
       name: "deploy",

@@ -8,6 +8,7 @@ import {
   printLines,
   printNote,
   printResult,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import { BOX_COMMANDS } from "../../cli/commands/backup.ts";
@@ -57,9 +58,8 @@ const DESK_COMMANDS: readonly Command[] = [
 ];
 
 /** `trivet backup`: the subcommands of a box, and those of head office. */
-export const backupCommand: CommandGroup = {
+export const backupCommand: TopLevel<CommandGroup> = {
   name: "backup",
-  summary: "make, list, check and prune backups",
   subcommands: [
     ...BOX_COMMANDS.map((each) => (each.name === "list" ? { ...each, runWithoutSite: list } : each)),
     ...DESK_COMMANDS,

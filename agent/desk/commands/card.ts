@@ -3,6 +3,7 @@ import {
   type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import type { NetworkOptions } from "../card/network.ts";
@@ -50,9 +51,8 @@ const PACKAGE_FLAGS: readonly FlagSpec[] = [
   { name: "no-kubernetes", doc: "for a stock image: install only the agent" },
 ];
 
-export const cardCommand: Command = {
+export const cardCommand: TopLevel<Command> = {
   name: "card",
-  summary: "prepare a freshly flashed card, so that its box sets itself up at the first boot",
   operands: "BOOT-PARTITION",
   flags: [
     {

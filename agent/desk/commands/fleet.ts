@@ -5,6 +5,7 @@ import {
   JSON_FLAG,
   type ParsedArguments,
   parseCommaList,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import { printResults } from "../../cli/doctor/print-results.ts";
@@ -80,9 +81,8 @@ const BROKER_NODE: FlagSpec = {
   doc: "the address of one node of a broker cluster; repeat it for each node",
 };
 
-export const fleetCommand: CommandGroup = {
+export const fleetCommand: TopLevel<CommandGroup> = {
   name: "fleet",
-  summary: "create a fleet of sites, configure them, and collect their health and data",
   subcommands: [
     {
       name: "init",

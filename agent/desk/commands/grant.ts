@@ -5,6 +5,7 @@ import {
   type ParsedArguments,
   parseChoice,
   parseCommaList,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import { durationFlag } from "../../cli/duration-flag.ts";
@@ -45,9 +46,8 @@ const GRANT_FLAGS: readonly FlagSpec[] = [
   GRANT_KEY,
 ];
 
-export const grantCommand: CommandGroup = {
+export const grantCommand: TopLevel<CommandGroup> = {
   name: "grant",
-  summary: "manage who has remote access to sites",
   subcommands: [
     {
       name: "create",

@@ -3,6 +3,7 @@ import {
   type FlagSpec,
   type ParsedArguments,
   parseCommaList,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import { durationFlag } from "../../cli/duration-flag.ts";
@@ -55,9 +56,8 @@ export const RUN_FLAGS: readonly FlagSpec[] = [
   DEADLINE,
 ];
 
-export const rolloutCommand: CommandGroup = {
+export const rolloutCommand: TopLevel<CommandGroup> = {
   name: "rollout",
-  summary: "publish a change to the fleet's document in steps, or undo it",
   subcommands: [
     {
       name: "create",

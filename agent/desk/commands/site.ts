@@ -9,6 +9,7 @@ import {
   parseCommaList,
   printResult,
   refuseFlags,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import { canAsk, YES_FLAG } from "../../cli/confirm.ts";
@@ -79,9 +80,8 @@ const CONNECT_FLAGS: readonly FlagSpec[] = [
 
 const TIME = /^\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:\d\d))?$/;
 
-export const siteCommand: CommandGroup = {
+export const siteCommand: TopLevel<CommandGroup> = {
   name: "site",
-  summary: "add sites to a fleet, connect to one, or replace its credentials",
   subcommands: [
     {
       name: "create",

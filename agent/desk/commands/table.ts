@@ -3,6 +3,7 @@ import {
   type FlagSpec,
   type ParsedArguments,
   refuseFlags,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import { CSV_FLAGS, parseCsvFormat } from "../../cli/tables/csv-flags.ts";
@@ -50,9 +51,8 @@ const FOR_FLAG: FlagSpec = {
   doc: "the list is only for the sites with this label, or with site=ID; commas separate alternatives; repeatable",
 };
 
-export const tableCommand: CommandGroup = {
+export const tableCommand: TopLevel<CommandGroup> = {
   name: "table",
-  summary: "publish SQL tables that head office owns, such as a price list",
   subcommands: [
     {
       name: "publish",

@@ -7,6 +7,7 @@ import {
   type ParsedArguments,
   parseChoice,
   printResult,
+  type TopLevel,
   UsageError,
 } from "../../cli/command.ts";
 import { installCommand, installStatusCommand } from "../../cli/commands/update.ts";
@@ -193,9 +194,8 @@ const addCommand: Command = {
   run: exclusiveHandler(parseAdd, add),
 };
 
-export const updateCommand: CommandGroup = {
+export const updateCommand: TopLevel<CommandGroup> = {
   name: "update",
-  summary: "pack and sign software, and install it on a fleet or on this box",
   subcommands: [
     deployCommand,
     patchCommand,
