@@ -158,10 +158,14 @@ const PATCHES = [
   ]),
   // The other client of `pg` needs a native addon, which no box has.
   patch("pg", /node_modules.pg.lib.index\.js$/, [["require('./native')", "Client"]]),
-  // Our caches are filled by `set`. Each thread would load the code that fills one by `fetch`.
+  // Our caches are filled by `set` and read by `get`. Each thread would load the code for the other ways too.
   patch("lru-cache", /node_modules.lru-cache.dist.esm.index\.js$/, [
     leaveOut("#backgroundFetch(k, index, options, context) {"),
     leaveOut("#fetch(k, fetchOptions = {}, status = fetchOptions.status) {"),
+    leaveOut("#memo(k, memoOptions = {}, operationStatus = memoOptions.status) {"),
+    leaveOut("info(key) {"),
+    leaveOut("dump() {"),
+    leaveOut("load(arr) {"),
   ]),
   // `protobuf.ts` has no floating-point fields.
   patch("protobufjs", /node_modules.protobufjs.src.util.minimal\.js$/, [['require("./float")', "null"]]),
