@@ -2,7 +2,7 @@ import { randomUUID } from "node:crypto";
 import type { Readable } from "node:stream";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
 import { Semaphore } from "../../../platform/async/semaphore.ts";
-import { setHeapGrowth } from "../../../platform/process/heap-growth.ts";
+import { letHeapGrow } from "../../../platform/process/heap-growth.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { RequestOptions } from "./request-client.ts";
 import type { RequestHandler } from "./request-server.ts";
@@ -42,11 +42,6 @@ const TIMEOUT_MS = 5_000;
 const TRIES_MAX = 6;
 /** The source abandons a transfer that is idle for this long. It is generous, because a slow SD card may need most of it for a chunk. */
 const IDLE_MS = 120_000;
-/**
- * How far the heap may grow between full garbage collections while chunks flow. V8 counts discarded buffers as growth, and by default lets
- * a small heap grow so little that it would collect after every few chunks, which takes more CPU than the transfer itself.
- */
-const HEAP_GROWTH_PERCENT = 200;
 
 /** Sends and receives large streams in chunks, over one bus method. `Subject` says which stream is wanted, and must be plain JSON. */
 export class Transfers<Subject> {
@@ -100,7 +95,7 @@ export class Transfers<Subject> {
   async #request(source: string, request: ChunkRequest<Subject>, signal: AbortSignal): Promise<Uint8Array> {
     const { bus } = this.#options;
     const body = Buffer.from(JSON.stringify(request));
-    this.#letHeapGrow();
+    letHeapGrow(this.#heapReset);
     for (let tries = 1; ; tries++) {
       try {
         return await bus.request(source, this.#method, body, { timeoutMs: TIMEOUT_MS, signal });
@@ -121,7 +116,7 @@ export class Transfers<Subject> {
     if (running?.transfer !== transfer || offset < (running.last?.offset ?? 0))
       throw new TrivetError("download-failed", "the other box aborted the transfer.");
     running.idle.set(IDLE_MS, () => this.#end(from));
-    this.#letHeapGrow();
+    letHeapGrow(this.#heapReset);
     if (running.last?.offset !== offset) {
       running.last = { offset, chunk: running.next };
       running.next = running.next.then(() => running.stream).then(nextChunk);
@@ -129,12 +124,6 @@ export class Transfers<Subject> {
       running.next.catch(() => undefined);
     }
     return running.last.chunk;
-  }
-
-  /** Applies `HEAP_GROWTH_PERCENT` until the chunks pause. */
-  #letHeapGrow(): void {
-    setHeapGrowth(HEAP_GROWTH_PERCENT);
-    this.#heapReset.set(TIMEOUT_MS, () => setHeapGrowth(null));
   }
 
   #end(from: string): void {

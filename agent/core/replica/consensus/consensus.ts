@@ -1,5 +1,6 @@
 import type { Context } from "../../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
+import { letHeapGrow } from "../../../platform/process/heap-growth.ts";
 import { isTrivetError, TrivetError } from "../../../platform/trivet-error.ts";
 import type { ConfigurationTarget } from "../../raft/configuration-change.ts";
 import type { RaftOptions, RestoredSnapshot } from "../../raft/core.ts";
@@ -27,6 +28,9 @@ const TERM_LEAP_MAX = 1_000_000;
 
 /** How early the timer may fire before Raft's deadline, as a fraction of the election timeout. See `#setTimer`. */
 const EARLY_SHARE_MAX = 0.75;
+
+/** A larger command leaves megabytes of discarded copies behind at the leader, on its way to the log, the followers and the store. */
+const LARGE_COMMAND_BYTES = 128 * 1024;
 
 export interface StepChanges {
   /** True if more committed entries are ready to be applied. */
@@ -81,6 +85,7 @@ export class Consensus {
   /** Closing this scope stops all input and output. It closes early if the disk fails or an invariant breaks. */
   readonly #scope: Scope;
   readonly #timer: Timeout;
+  readonly #heapReset: Timeout;
   /** The Raft deadline for which `#timer` was set. */
   #timerDueMs = 0;
   /** The state after the previous step. */
@@ -93,6 +98,7 @@ export class Consensus {
     this.#options = options;
     this.#scope = scope;
     this.#timer = scope.timeout();
+    this.#heapReset = scope.timeout();
     this.#nodeId = nodeIdOf(memberId);
     this.#datagramKind = `raft/${options.clusterId.slice(0, 16)}`;
     this.#time = new RaftTime({ nowMs: clock.nowMs(), slackMs: timing.heartbeatMs });
@@ -155,6 +161,7 @@ export class Consensus {
   }
 
   propose(command: Uint8Array): ProposeResult {
+    if (command.byteLength > LARGE_COMMAND_BYTES) letHeapGrow(this.#heapReset);
     return this.#input(() => this.#raft.propose(command));
   }
 
