@@ -18,7 +18,8 @@ t.test("a stack trace from the bundle can be mapped to the source", async (t) =>
 t.test("the program does not load undici, which only its imports of node:http would bring", async (t) => {
   const list =
     "--import=data:text/javascript,process.on('exit',()=>console.error(process.moduleLoadList.join()))";
-  const { stderr } = await runTrivet(["help"], { env: { NODE_OPTIONS: list } });
+  // This command loads all others.
+  const { stderr } = await runTrivet(["completion", "bash"], { env: { NODE_OPTIONS: list } });
   t.match(stderr, "NativeModule internal/http/server,");
   t.notMatch(stderr, "undici");
 });
@@ -36,7 +37,7 @@ async function listLoadedSources(words: readonly string[]): Promise<readonly str
 
 t.test("a box's own commands do not load head office's code", async (t) => {
   const isHeadOffice = (source: string): boolean => /agent\/(?:desk|server)\//.test(source);
-  for (const words of [["--version"], ["status", "--help"], ["token", "create", "--help"]])
+  for (const words of [["--version"], ["--help"], ["status", "--help"], ["token", "create", "--help"]])
     t.strictSame((await listLoadedSources(words)).filter(isHeadOffice), [], words.join(" "));
   t.ok((await listLoadedSources(["app", "deploy", "--help"])).some(isHeadOffice));
 });
