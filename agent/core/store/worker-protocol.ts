@@ -2,6 +2,7 @@ import type { ErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Changes } from "./data/kv.ts";
 import type { PinnedState, SnapshotFileName } from "./data/snapshot.ts";
+import type { SnapshotHandle } from "./data/snapshot-handle.ts";
 import type {
   BatchCommand,
   CommandResult,
@@ -19,7 +20,7 @@ import type {
   StoreEntry,
 } from "./data/types.ts";
 import type { PageFinding, ScrubbedSlice } from "./engine/page-guard.ts";
-import type { PageSnapshot, SnapshotHandle } from "./engine/page-snapshot.ts";
+import type { PageSnapshot } from "./engine/page-snapshot.ts";
 import type { DryRunLimit, Store } from "./store.ts";
 
 /**

@@ -9,12 +9,13 @@ import {
   STATEMENT_CACHE_COUNT_MAX,
   WAL_FRAMES_MAX,
 } from "../data/limits.ts";
+import type { SnapshotHandle } from "../data/snapshot-handle.ts";
 import type { LogPosition, SqlValue } from "../data/types.ts";
 import { changesSchema, readVerb } from "../sql/sql-shape.ts";
 import { isCheckedAtOpen, requireIntact } from "./database-check.ts";
 import type { EngineInternals } from "./engine-internals.ts";
 import { PageGuard } from "./page-guard.ts";
-import { type PageSnapshot, PageSnapshots, type SnapshotHandle } from "./page-snapshot.ts";
+import { type PageSnapshot, PageSnapshots } from "./page-snapshot.ts";
 import type { PreparedStatement } from "./prepared-statement.ts";
 import { SqliteConnection } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";

@@ -3,17 +3,9 @@ import { dirname } from "node:path";
 import { systemErrorCode } from "../../../platform/files/directory.ts";
 import { PAGE_BYTES, PRESERVED_PAGES_MAX } from "../data/limits.ts";
 import { sharedCells } from "../data/shared-cells.ts";
+import { endSnapshot, hasEnded, type SnapshotHandle } from "../data/snapshot-handle.ts";
 import { pageOffsetInWal, readWalPages } from "./read-wal.ts";
 import { withFile, writeWhole } from "./sync-files.ts";
-
-/** What the main thread knows of a `PageSnapshot` before the worker has taken it. */
-export interface SnapshotHandle {
-  readonly id: number;
-  /** The file for preserved pages, each at its offset in the database. It exists only once a checkpoint has needed it. */
-  readonly preservedPath: string;
-  /** One shared cell. See `hasEnded`. */
-  readonly status: Int32Array;
-}
 
 /**
  * The pages of a database as of one commit, which any thread can read while writes and checkpoints continue. SQLite's own snapshots are of no
@@ -28,19 +20,6 @@ export interface PageSnapshot extends SnapshotHandle {
 
 const IN_DATABASE = 0;
 const PRESERVED = -1;
-
-export function newSnapshotHandle(id: number, preservedPath: string): SnapshotHandle {
-  return { id, preservedPath, status: sharedCells(1) };
-}
-
-/** True once the pages are no longer preserved. Check this after reading them. */
-export function hasEnded({ status }: SnapshotHandle): boolean {
-  return Atomics.load(status, 0) !== 0;
-}
-
-export function endSnapshot({ status }: SnapshotHandle): void {
-  Atomics.store(status, 0, 1);
-}
 
 /** Reads the pages of a snapshot, on any thread. */
 export class SnapshotReader {

@@ -1,7 +1,7 @@
 import { runQuery } from "../apply/run-statement.ts";
+import { hasEnded } from "../data/snapshot-handle.ts";
 import type { Query, QueryResponse } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
-import { hasEnded } from "../engine/page-snapshot.ts";
 import type { SqliteConnection } from "../engine/sqlite-connection.ts";
 import type { ViewPoint } from "../worker-protocol.ts";
 import { querySnapshot } from "./snapshot-query.ts";

@@ -5,14 +5,9 @@ import { LRUCache } from "lru-cache";
 import type { Scope } from "../../../platform/async/scope.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { QUERIES_MAX, QUERY_STAY_MS } from "../data/limits.ts";
+import { endSnapshot, hasEnded, newSnapshotHandle, type SnapshotHandle } from "../data/snapshot-handle.ts";
 import type { Query, QueryResponse } from "../data/types.ts";
-import {
-  endSnapshot,
-  hasEnded,
-  newSnapshotHandle,
-  type PageSnapshot,
-  type SnapshotHandle,
-} from "../engine/page-snapshot.ts";
+import type { PageSnapshot } from "../engine/page-snapshot.ts";
 import type { ReadView, StoreQueryOptions } from "../store.ts";
 import type { ViewPoint } from "../worker-protocol.ts";
 import { queryTimedOut, tooManyQueries } from "./call-timeouts.ts";

@@ -1,6 +1,7 @@
 import { invariant } from "../../../platform/invariant.ts";
+import { hasEnded } from "../data/snapshot-handle.ts";
 import type { CommandResult, LogPosition, StoreEntry } from "../data/types.ts";
-import { hasEnded, type PageSnapshot } from "../engine/page-snapshot.ts";
+import type { PageSnapshot } from "../engine/page-snapshot.ts";
 import type { ChangeListener } from "../store.ts";
 import {
   type KnownResult,
