@@ -162,6 +162,43 @@ t.test("a view ends with an error once too much of its data has been overwritten
   t.same(await node.rows("SELECT count(*) FROM sale"), [[0]]);
 });
 
+t.test("many views share the pages that are preserved for them", async (t) => {
+  const node = await createShop(t, 2_000);
+  const views = [];
+  for (let nth = 0; nth < 30; nth++) {
+    await node.execute([`UPDATE sale SET cents = ${nth} WHERE id = 1`]);
+    views.push(node.store.openReadView());
+  }
+  await node.execute(["UPDATE sale SET cents = -1"]);
+  await node.store.checkpoint();
+  const folder = join(node.directory, "reports");
+  const bytes = readdirSync(folder).reduce((sum, name) => sum + statSync(join(folder, name)).size, 0);
+  t.ok(bytes < 1.5 * node.store.dataBytes, `${bytes} bytes`);
+  for (const [nth, view] of views.entries())
+    t.same(await rowsOf(view, "SELECT (SELECT cents FROM sale WHERE id = 1), min(cents) >= 0 FROM sale"), [
+      [nth, 1],
+    ]);
+});
+
+t.test(
+  "more reports than threads, which cannot be interrupted, leave the store's thread to the others",
+  async (t) => {
+    const node = await createShop(t, 10);
+    const caller = new AbortController();
+    const options = { timeoutMs: 10 * DEADLINE_MS, signal: caller.signal };
+    const ask = () => t.rejects(runQuery(node.store, [ENDLESS], options), { code: "query-timeout" });
+    const reports = [];
+    // If each of them were evicted in turn, reads would pause for longer than the deadline of these lookups.
+    for (let round = 0; round < 3; round++) {
+      reports.push(...Array.from({ length: 100 }, ask));
+      await node.execute([insert(1)]);
+      t.same(await node.rows("SELECT count(*) FROM sale"), [[11 + round]]);
+    }
+    caller.abort();
+    await Promise.all(reports);
+  },
+);
+
 t.test("closing the store ends its reports", async (t) => {
   const node = await createShop(t);
   const reports = [1, 2, 3].map(() => t.rejects(node.rows(ENDLESS_SCAN.sql), { code: "store-closed" }));

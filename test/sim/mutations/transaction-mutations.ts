@@ -27,7 +27,7 @@ export const TRANSACTION_MUTATIONS: readonly Mutation[] = [
   {
     name: "begin a read-only transaction without a read index",
     file: "core/replica/member/read-only-transactions.ts",
-    find: "await reads.waitApplied(await deadline.race(reads.readIndex(), notLeader), deadline.remainingMs);",
+    find: "await reads.waitApplied(await deadline.race(reads.readIndex(), readTimeout), deadline.remainingMs);",
     replace: "void reads;",
     seeds: 600,
   },

@@ -11,7 +11,12 @@ function setUp() {
   const order = [] as string[];
   const acquire = (client: string, ms = 1_000) =>
     lock.acquire(client, new Deadline(clock, ms), () => undefined).then(() => order.push(client));
-  const write = () => lock.share(new Deadline(clock, 1_000), async () => order.push("write"));
+  const write = (flow = "write", ms = 1_000) =>
+    lock.share(
+      new Deadline(clock, ms),
+      async () => order.push(flow),
+      () => [flow],
+    );
   return { clock, lock, order, acquire, write };
 }
 
@@ -29,7 +34,11 @@ t.test("clients take turns, and the waiting plain writes go between any two tran
 
 t.test("plain writes go on when the transaction that they wait behind gives up", async (t) => {
   const { clock, lock, order, acquire, write } = setUp();
-  void lock.share(new Deadline(clock, 1_000), () => new Promise(() => undefined));
+  void lock.share(
+    new Deadline(clock, 1_000),
+    () => new Promise(() => undefined),
+    () => [],
+  );
   const acquired = acquire("a", 100);
   const written = write();
   await turn();
@@ -78,9 +87,22 @@ t.test("a client does not sit out while nobody uses the lock", async (t) => {
 });
 
 t.test("a client is not charged for a short wait, or for its own", async (t) => {
-  for (const { lock, order } of [await holdUp("till", 99), await holdUp("slow", 900)]) {
+  for (const { lock, order } of [await holdUp("till", 19), await holdUp("slow", 900)]) {
     lock.release();
     await turn();
     t.equal(order.length, 3);
   }
+});
+
+t.test("a charged flow of plain writes sits out while others write, but not past its deadline", async (t) => {
+  const { clock, lock, order, write } = setUp();
+  lock.chargeFlow("slow", 1_000);
+  void write("slow", 10_000);
+  await write("slow", 2_000);
+  for (let sale = 0; sale < 10; sale++) {
+    await write("sale");
+    clock.advance(100);
+    await turn();
+  }
+  t.strictSame(order, ["slow", ...Array(10).fill("sale"), "slow"]);
 });

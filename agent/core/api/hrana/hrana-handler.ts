@@ -9,6 +9,7 @@ import { SqlConnection } from "../../datastore/connection/sql-connection.ts";
 import { ParseQueue } from "../../replica/parse-queue.ts";
 import { type ApiRequest, readBody } from "../http/api-request.ts";
 import { type ApiResponse, jsonText } from "../http/api-response.ts";
+import { disconnectSignal } from "../http/disconnect-signal.ts";
 import { parseTimeoutMs, type RouteContext } from "../routes/route-context.ts";
 import { decodeUtf8, parseLevel } from "../routes/sql-handler.ts";
 import { NDJSON_HEADERS } from "../routes/watch-handler.ts";
@@ -120,6 +121,7 @@ export class HranaHandler {
       longTimeoutMs: parseTimeoutMs(parameters, limits, "requestTimeoutMsMax"),
       level: parseLevel(parameters),
       session: parameters.session(),
+      signal: disconnectSignal(incoming.socket),
     };
   }
 }

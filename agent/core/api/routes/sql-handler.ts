@@ -1,4 +1,3 @@
-import type { Socket } from "node:net";
 import { messageOf, TrivetError } from "../../../platform/trivet-error.ts";
 import { areReads } from "../../datastore/split-script.ts";
 import { READ_LEVELS, type ReadLevel } from "../../datastore/sql-service.ts";
@@ -6,6 +5,7 @@ import { encodeResults } from "../../store/sql/encode-results.ts";
 import { parseStatements } from "../../store/sql/parse-statements.ts";
 import { type ApiRequest, readBody } from "../http/api-request.ts";
 import { type ApiResponse, json, jsonText } from "../http/api-response.ts";
+import { disconnectSignal } from "../http/disconnect-signal.ts";
 import type { QueryString } from "../http/query-string.ts";
 import { parseTimeoutMs, type RouteContext, runRead } from "./route-context.ts";
 
@@ -92,18 +92,6 @@ export function catchUp(api: RouteContext, parameters: QueryString): Promise<str
     () => null,
     messageOf,
   );
-}
-
-/** Caches one disconnect signal per connection, because creating a signal costs more than running a small query. */
-const disconnectSignals = new WeakMap<Socket, AbortSignal>();
-
-function disconnectSignal(client: Socket): AbortSignal {
-  const known = disconnectSignals.get(client);
-  if (known !== undefined) return known;
-  const gone = new AbortController();
-  client.once("close", () => gone.abort());
-  disconnectSignals.set(client, gone.signal);
-  return gone.signal;
 }
 
 /**

@@ -60,6 +60,8 @@ interface SqlConnectionOptions {
   readonly level?: ReadLevel;
   /** Makes the same call safe to repeat. Each write outside a transaction uses the next sequence number, starting with this one. */
   readonly session?: SessionGuard | null;
+  /** Aborts when the client has gone. That cancels its queries outside a transaction. */
+  readonly signal?: AbortSignal;
 }
 
 /** A batch may have a few statements around those of its transaction. */
@@ -263,10 +265,10 @@ export class SqlConnection {
   }
 
   async #query(pieces: readonly Piece[], level: ReadLevel = "linearizable"): Promise<CommandResult> {
-    const { sql, queryTimeoutMs: timeoutMs } = this.#options;
+    const { sql, queryTimeoutMs: timeoutMs, signal } = this.#options;
     const json = formatStatements(this.#statementsOf(pieces, false));
     try {
-      return (await sql.query({ json, format: null }, { level, timeoutMs })) as CommandResult;
+      return (await sql.query({ json, format: null }, { level, timeoutMs, signal })) as CommandResult;
     } catch (cause) {
       // The code `timeout` would say that something may have been written.
       throw isTrivetError(cause, "timeout")

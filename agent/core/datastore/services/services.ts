@@ -5,6 +5,7 @@ import { parseErrorCode } from "../../../platform/errors.ts";
 import { invariant } from "../../../platform/invariant.ts";
 import { TrivetError } from "../../../platform/trivet-error.ts";
 import { Deadline } from "../../replica/deadline.ts";
+import { lockTimeout } from "../../replica/member/transaction-errors.ts";
 import { ParseQueue } from "../../replica/parse-queue.ts";
 import { checkProposal } from "../../replica/proposal.ts";
 import { ALL_KEYS, isWithin, type KvChange } from "../../store/data/kv.ts";
@@ -98,7 +99,7 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       const queue = `${request.isReadOnly} ${request.client}`;
       const waiting = beginning.get(queue) ?? new Semaphore(BEGINNING_MAX);
       beginning.set(queue, waiting);
-      return waiting.run(send);
+      return waiting.run(() => (deadline.hasPassed ? Promise.reject(lockTimeout()) : send()));
     },
     async query({ json, format }, { level, timeoutMs, signal }) {
       const deadline = new Deadline(clock, timeoutMs);

@@ -62,7 +62,7 @@ export class ProposalQueue<
   }
 
   /** Iterates over the waiting requests in order. The iterator also yields requests that are added or moved during the iteration. */
-  requests(): IterableIterator<Request> {
+  requests(): MapIterator<Request> {
     return this.#waiting.keys();
   }
 
@@ -102,6 +102,17 @@ export class ProposalQueue<
 
   reject(request: Request, error: unknown): void {
     this.#take(request)?.reject(error);
+  }
+
+  /** True if an SQL write of another flow waits. */
+  hasOtherThan(flow: string): boolean {
+    const isOther = (write: Proposal): boolean => write.kind === "sql" && flowOf(write) !== flow;
+    return this.requests().some(({ proposal }) => proposalsOf(proposal).some(isOther));
+  }
+
+  /** True if the flow's last dry run was not slow. */
+  isFast(flow: string): boolean {
+    return this.#fastFlows.has(flow);
   }
 
   /** Call this with the writes of a dry run that was not slow. */

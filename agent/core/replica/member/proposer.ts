@@ -90,6 +90,12 @@ interface Candidate {
   readonly writes: readonly SqlProposal[];
 }
 
+interface SlowWrite {
+  readonly flow: string;
+  /** When its dry run began, if that has kept writes of other flows waiting. */
+  readonly blockingSinceMs: number | null;
+}
+
 const NO_SQL: SqlProposal = { kind: "sql", session: null, transaction: false, statements: [], traits: [] };
 
 /** A command that is in the log. */
@@ -267,7 +273,8 @@ export class Proposer {
 
   #enter(request: Request): Promise<Proposed> {
     if (!needsWriteLock(request.proposal)) return this.#admit(request);
-    return this.#options.lock.share(request.deadline, () => this.#admit(request));
+    const flows = (): readonly string[] => proposalsOf(request.proposal).map(flowOf);
+    return this.#options.lock.share(request.deadline, () => this.#admit(request), flows);
   }
 
   async #admit(given: Request): Promise<Proposed> {
@@ -318,10 +325,10 @@ export class Proposer {
         const isReleased = (): boolean => !this.#isBraked(request);
         while (!isReleased())
           await waiters.until(isReleased, msToEnter(request.deadline), () => timedOut(brake()));
-        const slowFlow = await (this.#needsDryRun(request)
+        const slow = await (this.#needsDryRun(request)
           ? this.#testAndAppend(request)
           : this.#appendUntested(request));
-        if (slowFlow !== null) await this.settled(request.term).finally(() => this.#queue.giveWay(slowFlow));
+        if (slow !== null) await this.settled(request.term).finally(() => this.#giveWay(slow));
       } catch (error) {
         this.#queue.reject(request, error);
       }
@@ -329,19 +336,28 @@ export class Proposer {
     this.#isDraining = false;
   }
 
-  /** Appends a command that needs no dry run. If it has a scan, which may be slow, resolves with the scan's flow. */
-  async #appendUntested(request: Request): Promise<string | null> {
+  #giveWay({ flow, blockingSinceMs }: SlowWrite): void {
+    const { lock, clock } = this.#options;
+    // A flow that is usually fast was probably held up by the machine.
+    if (blockingSinceMs !== null && !this.#queue.isFast(flow))
+      lock.chargeFlow(flow, clock.nowMs() - blockingSinceMs);
+    this.#queue.giveWay(flow);
+  }
+
+  /** Appends a command that needs no dry run. A scan counts as a slow write. */
+  async #appendUntested(request: Request): Promise<SlowWrite | null> {
     const flow = findScan(request);
     if (flow !== null) await this.settled(request.term);
-    return this.#queue.settle(request, () => this.#appendNow(request)) && flow;
+    const proposed = this.#queue.settle(request, () => this.#appendNow(request));
+    return proposed !== null && flow !== null ? { flow, blockingSinceMs: null } : null;
   }
 
   /**
    * Appends the queued batches that pass a dry run, and then the cheap commands that arrived meanwhile. If the dry run was slow, resolves
-   * with the flow of its last write.
+   * with its last write.
    */
-  async #testAndAppend(first: SqlRequest): Promise<string | null> {
-    const { clock } = this.#options;
+  async #testAndAppend(first: SqlRequest): Promise<SlowWrite | null> {
+    const { clock, lock } = this.#options;
     this.#dryRunning = new AbortController();
     try {
       await this.settled(first.term);
@@ -357,7 +373,10 @@ export class Proposer {
         .slice(0, verdict.passed + (verdict.error ? 1 : 0));
       if (!isSlow) this.#queue.ranFast(ran);
       const last = ran.at(-1);
-      return isSlow && last !== undefined ? flowOf(last) : null;
+      if (!isSlow || last === undefined) return null;
+      const flow = flowOf(last);
+      const isBlocking = lock.isWanted || this.#queue.hasOtherThan(flow);
+      return { flow, blockingSinceMs: isBlocking ? startMs : null };
     } finally {
       this.#dryRunning = null;
       for (const waiting of this.#queue.requests())

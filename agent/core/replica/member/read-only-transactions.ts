@@ -19,7 +19,7 @@ import { checkRequest } from "../../store/sql/request-check.ts";
 import { isSavepointSql } from "../../store/sql/transaction-sql.ts";
 import { isStoreEnded, type ReadView, type Store } from "../../store/store.ts";
 import type { Deadline } from "../deadline.ts";
-import { notLeader, stopping } from "../sql-errors.ts";
+import { notLeader, readTimeout, stopping } from "../sql-errors.ts";
 import type { Ticket, TransactionRequest, TransactionResponse } from "../transaction-request.ts";
 import type { IndexReads } from "./index-reads.ts";
 import type { Proposer } from "./proposer.ts";
@@ -76,7 +76,7 @@ export class ReadOnlyTransactions {
   async begin(request: Step, deadline: Deadline): Promise<TransactionResponse> {
     const { proposer, reads, clock } = this.#options;
     const { term } = proposer;
-    await reads.waitApplied(await deadline.race(reads.readIndex(), notLeader), deadline.remainingMs);
+    await reads.waitApplied(await deadline.race(reads.readIndex(), readTimeout), deadline.remainingMs);
     const reader = await retry({ clock }, ROOM_POLL_MS, async () => {
       if (!proposer.leads(term)) throw notLeader();
       if (deadline.remainingMs < ROOM_POLL_MS) throw lockTimeout();

@@ -1,16 +1,18 @@
 import type { Scope, Timeout } from "../../../platform/async/scope.ts";
-import type { Clock, Timer } from "../../../platform/clock.ts";
+import { type Clock, pause, type Timer } from "../../../platform/clock.ts";
 import type { TrivetError } from "../../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
 import { msToEnter } from "./proposal-queue.ts";
 import { lockTimeout } from "./transaction-errors.ts";
 
-/** A transaction that keeps others waiting for less than this is not charged. A commit on a slow card takes about half as long. */
-const FREE_MS = 100;
+/** A transaction that keeps others waiting for less than this is not charged. A sale on a slow card takes about as long. */
+const FREE_MS = 20;
 /** A migration may hold the lock for a minute, and its client's next transaction must not time out. */
 const CHARGE_MS_MAX = 4_000;
 /** A client's charge ends early once nobody has used the lock for this long. */
 const IDLE_MS = 200;
+/** A charged write stops sitting out when it has only this much time left. */
+const RESERVE_MS = 3_000;
 
 interface Owner {
   readonly client: string;
@@ -32,14 +34,15 @@ interface Waiter {
  *
  * The lock is phase-fair (Brandenburg and Anderson, 2009): all waiting plain writes go between any two transactions. Transactions take turns
  * by client, so one that opens many of them delays each other client by only one. Turns alone would leave a slow client nearly all the time.
- * So a client that has kept others waiting is charged: it sits out as long again, while they go on using the lock.
+ * So a client that has kept others waiting is charged: it sits out as long again, while they go on using the lock. So does a flow
+ * of slow plain writes (see `flowOf`).
  */
 export class WriteLock {
   readonly #clock: Clock;
   readonly #chargeTimeout: Timeout;
   #sharers = 0;
   #owner: Owner | null = null;
-  /** When each charged client may have its next turn. */
+  /** When each charged client or flow may have its next turn. */
   readonly #chargedUntilMs = new Map<string, number>();
   #usedMs = 0;
   readonly #writes = new Set<Waiter>();
@@ -60,8 +63,16 @@ export class WriteLock {
     return this.#longestWaitMs([this.#writes, ...this.#clients.values()]);
   }
 
-  /** Calls `enter` once no transaction owns the lock, and keeps them out until it settles. Rejects with `store-busy` at the deadline. */
-  share<T>(deadline: Deadline, enter: () => Promise<T>): Promise<T> {
+  /**
+   * Calls `enter` once no transaction owns the lock, and keeps them out until it settles. Rejects with `store-busy` at the deadline. A batch
+   * sits out only if all its `flows` are charged.
+   */
+  share<T>(deadline: Deadline, enter: () => Promise<T>, flows: () => readonly string[]): Promise<T> {
+    if (this.#chargedUntilMs.size > 0 && deadline.remainingMs > RESERVE_MS) {
+      const charges = flows().map((flow) => this.#chargeLeftMs(flow));
+      const leftMs = charges.length > 0 ? Math.min(...charges) : 0;
+      if (leftMs > 0) return pause(this.#clock, leftMs).then(() => this.share(deadline, enter, flows));
+    }
     const join = (): void => void this.#sharers++;
     const run = (): Promise<T> =>
       enter().finally(() => {
@@ -90,6 +101,14 @@ export class WriteLock {
     this.#noteUse();
     this.#admitWrites();
     this.#advance();
+  }
+
+  /** Makes a flow sit out for another `ms`. */
+  chargeFlow(flow: string, ms: number): void {
+    const nowMs = this.#clock.nowMs();
+    const fromMs = Math.max(nowMs, this.#chargedUntilMs.get(flow) ?? nowMs);
+    this.#chargedUntilMs.set(flow, Math.min(fromMs + ms, nowMs + CHARGE_MS_MAX));
+    this.#noteUse();
   }
 
   /** Rejects all who are waiting. */

@@ -162,7 +162,7 @@ export const QUERY_EVICTION_MS = { contended: 300, alone: 1_000 };
 /** Further reports wait for a thread. Each may use `QUERY_MEMORY_MAX`, so a second one needs a box of 1 GB. */
 export const REPORT_THREADS_MAX = MEMORY_LIMIT_BYTES >= 896 * 1024 * 1024 ? 2 : 1;
 export const REPORT_THREAD_IDLE_MS = 10_000;
-/** A report's snapshot ends once checkpoints have overwritten this many of its pages (64 MiB). */
+/** The pages that checkpoints preserve for all reports together (64 MiB). Beyond that, the oldest snapshots end. */
 export const PRESERVED_PAGES_MAX = 16_384;
 /** The largest share of time for which queries may block writes, so that back-to-back queries cannot starve them. */
 export const READ_BLOCKING_SHARE = 0.1;

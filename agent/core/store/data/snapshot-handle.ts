@@ -3,7 +3,7 @@ import { sharedCells } from "./shared-cells.ts";
 /** What the main thread knows of a `PageSnapshot` before the worker has taken it. */
 export interface SnapshotHandle {
   readonly id: number;
-  /** The file for preserved pages, each at its offset in the database. It exists only once a checkpoint has needed it. */
+  /** The file for preserved pages, which all open snapshots share. It exists only once a checkpoint has needed it. */
   readonly preservedPath: string;
   /** One shared cell. See `hasEnded`. */
   readonly status: Int32Array;

@@ -14,30 +14,26 @@ import { withFile, writeWhole } from "./sync-files.ts";
  */
 export interface PageSnapshot extends SnapshotHandle {
   readonly databasePath: string;
-  /** Where each page is, in shared memory: `IN_DATABASE`, `PRESERVED`, or the number of a WAL frame. Page 1 is at index 0. */
+  /**
+   * Where each page is, in shared memory, with page 1 at index 0: `IN_DATABASE`, the number of a WAL frame, or the negated number of a slot
+   * in the file of preserved pages. Frames and slots count from 1.
+   */
   readonly places: Int32Array;
 }
 
 const IN_DATABASE = 0;
-const PRESERVED = -1;
 
-/** Reads the pages of a snapshot, on any thread. */
+/** Reads the pages of snapshots, on any thread. */
 export class SnapshotReader {
-  readonly #snapshot: PageSnapshot;
   readonly #files = new Map<string, number>();
   readonly #page = Buffer.allocUnsafe(PAGE_BYTES);
 
-  constructor(snapshot: PageSnapshot) {
-    this.#snapshot = snapshot;
-  }
-
   /** The result is valid until the next call. As in SQLite, a page that was never written has zeros. */
-  read(page: number): Buffer {
-    const { places } = this.#snapshot;
-    if (hasEnded(this.#snapshot)) throw new Error("the snapshot has ended");
+  read(snapshot: PageSnapshot, page: number): Buffer {
+    const { places } = snapshot;
     for (;;) {
       const place = Atomics.load(places, page - 1);
-      const [path, offset] = this.#locate(page, place);
+      const [path, offset] = locate(snapshot, page, place);
       const file = this.#files.getOrInsertComputed(path, () => fs.openSync(path, "r"));
       const length = fs.readSync(file, this.#page, 0, PAGE_BYTES, offset);
       // A page gets its new place before the old one is overwritten, so an unchanged place proves that the read was in time.
@@ -48,13 +44,16 @@ export class SnapshotReader {
   [Symbol.dispose](): void {
     for (const file of this.#files.values()) fs.closeSync(file);
   }
+}
 
-  #locate(page: number, place: number): readonly [path: string, offset: number] {
-    const { databasePath, preservedPath } = this.#snapshot;
-    if (place === IN_DATABASE) return [databasePath, pageOffset(page)];
-    if (place === PRESERVED) return [preservedPath, pageOffset(page)];
-    return [`${databasePath}-wal`, pageOffsetInWal(place)];
-  }
+function locate(
+  { databasePath, preservedPath }: PageSnapshot,
+  page: number,
+  place: number,
+): readonly [path: string, offset: number] {
+  if (place === IN_DATABASE) return [databasePath, pageOffset(page)];
+  if (place < 0) return [preservedPath, pageOffset(-place)];
+  return [`${databasePath}-wal`, pageOffsetInWal(place)];
 }
 
 function pageOffset(page: number): number {
@@ -93,22 +92,23 @@ export class PageSnapshots {
     return snapshot;
   }
 
-  /** Call this before a checkpoint. It ends a snapshot instead if the copies would not fit into `roomBytes`, or cannot be written. */
+  /** Call this before a checkpoint. It ends snapshots instead if the copies would not fit into `roomBytes`, or cannot be written. */
   preserve({ pageCount, walFrames }: Committed, roomBytes: number): void {
-    this.#snapshots = this.#openSnapshots();
-    const overwritten = new Set(this.#snapshots.length > 0 ? this.#readWal(walFrames) : []);
-    const isDestroyed = (page: number): boolean => overwritten.has(page) || page > pageCount;
-    const pagesMax = Math.min(PRESERVED_PAGES_MAX, roomBytes / PAGE_BYTES / this.#snapshots.length);
-    for (const snapshot of this.#snapshots) {
+    const [oldest] = this.#openSnapshots();
+    if (oldest !== undefined) {
+      const overwritten = new Set(this.#readWal(walFrames));
+      const isDestroyed = (page: number): boolean => overwritten.has(page) || page > pageCount;
+      const pagesMax = Math.min(PRESERVED_PAGES_MAX, roomBytes / PAGE_BYTES);
       try {
-        preservePages(snapshot, isDestroyed, pagesMax);
+        preservePages(oldest.preservedPath, planCopies(this.#openSnapshots(), isDestroyed, pagesMax));
       } catch (error) {
-        if (systemErrorCode(error) === undefined && !hasEnded(snapshot)) throw error;
-        endSnapshot(snapshot);
+        if (systemErrorCode(error) === undefined) throw error;
+        this.#snapshots.forEach(endSnapshot);
       }
-      // The main thread may have ended the snapshot, and removed its file, just before this thread created it.
-      if (hasEnded(snapshot)) fs.rmSync(snapshot.preservedPath, { force: true });
+      // The main thread may have ended the last snapshot, and removed the file, just before this thread created it.
+      if (this.#snapshots.every(hasEnded)) fs.rmSync(oldest.preservedPath, { force: true });
     }
+    this.#snapshots = this.#openSnapshots();
     this.#walPages = [];
   }
 
@@ -123,30 +123,63 @@ export class PageSnapshots {
   }
 }
 
-function preservePages(
-  snapshot: PageSnapshot,
+/** One version of a page, and the snapshots that have it. */
+interface Copy {
+  readonly page: number;
+  readonly owners: [PageSnapshot, ...PageSnapshot[]];
+}
+
+interface CopyPlan {
+  readonly copies: readonly Copy[];
+  readonly usedSlots: ReadonlySet<number>;
+}
+
+/** Snapshots share their copies, so that many cost little more than one. Ends the oldest snapshots until all copies fit into `pagesMax`. */
+function planCopies(
+  snapshots: readonly PageSnapshot[],
   isDestroyed: (page: number) => boolean,
   pagesMax: number,
-): void {
-  const { places, preservedPath } = snapshot;
-  const pages: number[] = [];
-  let preservedBefore = 0;
-  for (let page = 1; page <= places.length; page++) {
-    if (places[page - 1] === PRESERVED) preservedBefore += 1;
-    else if (isDestroyed(page)) pages.push(page);
-  }
-  if (pages.length === 0) return;
-  if (preservedBefore + pages.length > pagesMax) {
-    // mark: store: a report's snapshot has outgrown its room
-    endSnapshot(snapshot);
-    return;
-  }
-  fs.mkdirSync(dirname(preservedPath), { recursive: true, mode: 0o700 });
-  using reader = new SnapshotReader(snapshot);
-  withFile(preservedPath, preservedBefore === 0 ? "w" : "r+", (file) => {
+): CopyPlan {
+  const usedSlots = new Set<number>();
+  /** By the WAL frame, or else by the negated page. */
+  const copies = new Map<number, Copy>();
+  for (const snapshot of snapshots.toReversed()) {
+    const slots: number[] = [];
+    const pages: number[] = [];
+    snapshot.places.forEach((place, nth) => {
+      if (place < 0) slots.push(-place);
+      else if (isDestroyed(nth + 1)) pages.push(nth + 1);
+    });
+    const keyOf = (page: number): number => snapshot.places[page - 1] || -page;
+    const added =
+      slots.filter((slot) => !usedSlots.has(slot)).length +
+      pages.filter((page) => !copies.has(keyOf(page))).length;
+    if (usedSlots.size + copies.size + added > pagesMax) {
+      // mark: store: a report's snapshot has outgrown its room
+      endSnapshot(snapshot);
+      continue;
+    }
+    for (const slot of slots) usedSlots.add(slot);
     for (const page of pages) {
-      writeWhole(file, reader.read(page), pageOffset(page));
-      Atomics.store(places, page - 1, PRESERVED);
+      const shared = copies.get(keyOf(page));
+      if (shared === undefined) copies.set(keyOf(page), { page, owners: [snapshot] });
+      else shared.owners.push(snapshot);
+    }
+  }
+  return { copies: [...copies.values()], usedSlots };
+}
+
+function preservePages(path: string, { copies, usedSlots }: CopyPlan): void {
+  if (copies.length === 0) return;
+  fs.mkdirSync(dirname(path), { recursive: true, mode: 0o700 });
+  using reader = new SnapshotReader();
+  withFile(path, usedSlots.size === 0 ? "w" : "r+", (file) => {
+    let slot = 0;
+    for (const { page, owners } of copies) {
+      do slot += 1;
+      while (usedSlots.has(slot));
+      writeWhole(file, reader.read(owners[0], page), pageOffset(slot));
+      for (const { places } of owners) Atomics.store(places, page - 1, -slot);
     }
   });
 }

@@ -1,6 +1,7 @@
 import { readTimeZone } from "../apply/read-time-zone.ts";
 import { runQuery } from "../apply/run-statement.ts";
 import { PAGE_BYTES } from "../data/limits.ts";
+import { hasEnded } from "../data/snapshot-handle.ts";
 import type { Query, QueryResponse } from "../data/types.ts";
 import { StatementCache } from "../engine/database-file.ts";
 import type { EngineInternals } from "../engine/engine-internals.ts";
@@ -24,7 +25,7 @@ export function querySnapshot(
 ): QueryResponse {
   const { timeZone } = wasm;
   using stack = new DisposableStack();
-  const reader = stack.use(new SnapshotReader(snapshot));
+  const reader = stack.use(new SnapshotReader());
   let connection: SqliteConnection | null = null;
   stack.defer(() => Object.assign(wasm, { timeZone, readHook: null }));
   wasm.readHook = {
@@ -32,8 +33,12 @@ export function querySnapshot(
     read(target, position) {
       // The hook precedes the connection, because SQLite asks for the file's size only when it opens it.
       if (connection !== null) watch?.(connection);
+      // SQLite takes this for an I/O error.
+      if (hasEnded(snapshot)) throw new Error("the snapshot has ended");
       const start = position % PAGE_BYTES;
-      reader.read(Math.floor(position / PAGE_BYTES) + 1).copy(target, 0, start, start + target.length);
+      reader
+        .read(snapshot, Math.floor(position / PAGE_BYTES) + 1)
+        .copy(target, 0, start, start + target.length);
       return true;
     },
   };

@@ -24,9 +24,16 @@ interface Write {
   readonly blockedMs: () => number;
 }
 
+export interface CallOptions extends StoreQueryOptions {
+  /** For a query: called if it was slow and could not be interrupted, with the time for which it has held up others. */
+  readonly onHeldUp?: (ms: number) => void;
+  /** For a query: while this returns true, it is evicted instead of waiting for its turn. */
+  readonly mustLeave?: () => boolean;
+}
+
 /** The deadline of a read or dry run that has not ended. */
 interface Limit {
-  readonly options: StoreQueryOptions;
+  readonly options: CallOptions;
   readonly isLate: () => boolean;
   dueMs: number;
 }
@@ -63,14 +70,18 @@ export class CallTimeouts {
   }
 
   /** Awaits a cancellable call. Cancels it shortly after `timeoutMs` has passed or `signal` is aborted, or once it is slow and `isLate`. */
-  async limit<Result>(call: Call<Result>, options: StoreQueryOptions, isLate = () => false): Promise<Result> {
+  async limit<Result>(call: Call<Result>, options: CallOptions, isLate = () => false): Promise<Result> {
     this.#limits.set(call, { options, isLate, dueMs: this.#clock.nowMs() + options.timeoutMs });
     this.#checkSoon();
     try {
       return await call.result;
     } finally {
       this.#limits.delete(call);
-      if (call.ranMs >= SLOW_CALL_MS && isRead(call.method)) this.#charge(this.#blockedMs(call, call.ranMs));
+      if (call.ranMs >= SLOW_CALL_MS && isRead(call.method)) {
+        const blockedMs = this.#blockedMs(call, call.ranMs);
+        this.#charge(blockedMs);
+        options.onHeldUp?.(blockedMs);
+      }
     }
   }
 
@@ -102,7 +113,7 @@ export class CallTimeouts {
   }
 
   #enforce(call: Call, limit: Limit, nowMs: number): void {
-    const { timeoutMs, signal } = limit.options;
+    const { timeoutMs, signal, mustLeave } = limit.options;
     const running = this.#running;
     const ranMs = running?.call === call ? running.ms : 0;
     const cancel = (afterMs: number): void => {
@@ -113,6 +124,7 @@ export class CallTimeouts {
     };
     if (nowMs >= limit.dueMs) cancel(timeoutMs);
     else if (ranMs > SLOW_CALL_MS && limit.isLate()) cancel(running?.wallMs ?? ranMs);
+    else if (running?.call !== call && mustLeave?.()) this.#worker.evict(call);
     // Give an aborted call until the next check to finish, because cancelling a running call restarts the worker.
     else if (signal?.aborted === true) limit.dueMs = nowMs;
   }
@@ -137,6 +149,7 @@ export class CallTimeouts {
     const isOverdue = isQuery && (blockedMs >= QUERY_EVICTION_MS.contended || ms >= QUERY_EVICTION_MS.alone);
     if (ms < SLOW_CALL_MS || (!isOverdue && (blockedMs < allowedMs || this.#writes.size === 0))) return;
     if (isRead(call.method)) this.#charge(blockedMs);
+    this.#limits.get(call)?.options.onHeldUp?.(ms);
     if (isQuery) this.#worker.evict(call);
     else this.#worker.cancel(call, () => blockedWrites(call, blockedMs));
   }

@@ -10,16 +10,15 @@ import type { Query, QueryResponse } from "../data/types.ts";
 import type { PageSnapshot } from "../engine/page-snapshot.ts";
 import type { ReadView, StoreQueryOptions } from "../store.ts";
 import type { ViewPoint } from "../worker-protocol.ts";
-import { queryTimedOut, tooManyQueries } from "./call-timeouts.ts";
+import { type CallOptions, queryTimedOut, tooManyQueries } from "./call-timeouts.ts";
 import { ReportThreads } from "./report-threads.ts";
 
 /** The folder of the snapshots' preserved pages, in the store's directory. Its files are worthless after a restart. */
 export const REPORTS_FOLDER = "reports";
 
-const SNAPSHOT_ENDED =
-  "The query was cancelled, because the database was restored or changed too much while it was being read. Try again.";
-
-const SLOW_QUERIES_KEPT = 64;
+const SLOW_QUERIES_KEPT = 256;
+/** A query that has held up others for this long in all no longer gets to try the store's thread. */
+const HELD_UP_MS_MAX = 200;
 /** Queries that begin alike are taken for the same report. */
 const SLOW_QUERY_KEY_LENGTH = 2_000;
 
@@ -32,7 +31,7 @@ interface QueryRunnerOptions {
   readonly query: (
     query: Query,
     view: ViewPoint | null,
-    options: StoreQueryOptions,
+    options: CallOptions,
   ) => Promise<QueryResponse | null>;
   /** Must queue the call before it returns. */
   readonly takeSnapshot: (handle: SnapshotHandle) => Promise<PageSnapshot>;
@@ -61,18 +60,22 @@ export class QueryRunner {
   readonly #versions = new Set<Version>();
   /** Aborts each report that waits or runs. */
   readonly #reports = new Set<AbortController>();
-  /** Queries that were slow the last time. A shop repeats its reports, and one that reads only cached pages is costly to interrupt. */
-  readonly #slowQueries = new LRUCache<string, true>({ max: SLOW_QUERIES_KEPT });
+  /**
+   * Queries that have been slow since they were last quick, with the time for which they have held up the store's thread. A shop repeats its
+   * reports, and one that reads only cached pages cannot be interrupted.
+   */
+  readonly #slowQueries = new LRUCache<string, number>({ max: SLOW_QUERIES_KEPT });
   #current: Version | null = null;
   #lastId = 0;
+  #mayHaveFile = false;
 
   constructor(options: QueryRunnerOptions) {
     this.#options = options;
     this.#threads = new ReportThreads(options.scope, options.workerUrl);
     options.scope.defer(() => {
-      this.endSnapshots();
       const closed = new TrivetError("store-closed", "The database was closed before the query finished.");
       for (const report of this.#reports) report.abort(closed);
+      this.endSnapshots();
     });
   }
 
@@ -104,19 +107,30 @@ export class QueryRunner {
   /** Call this before the database file is replaced. */
   endSnapshots(): void {
     for (const { handle } of this.#versions) endSnapshot(handle);
+    for (const report of this.#reports) report.abort(snapshotEnded());
     this.#current = null;
   }
 
   async #run(query: Query, view: OpenView | null, options: StoreQueryOptions): Promise<QueryResponse> {
     const { clock } = this.#options.scope;
     const dueMs = clock.nowMs() + options.timeoutMs;
-    const isSlow = this.#slowQueries.size > 0 && this.#slowQueries.has(keyOf(query));
-    // With other values it may be quick this time, so it must not queue behind other reports.
-    if (!isSlow || this.#threads.isFull) {
+    const slow = this.#slowQueries;
+    const heldUpMs = (): number | undefined => (slow.size > 0 ? slow.get(keyOf(query)) : undefined);
+    const mustLeave = (): boolean => (heldUpMs() ?? 0) >= HELD_UP_MS_MAX;
+    const wasSlow = heldUpMs() !== undefined;
+    // With other values it may be quick this time, so it should not queue behind other reports.
+    if (!wasSlow || (this.#threads.isFull && !mustLeave())) {
+      let isQuick = true;
+      const onHeldUp = (ms: number): void => {
+        isQuick = false;
+        if (ms > 0) slow.set(keyOf(query), (heldUpMs() ?? 0) + ms);
+      };
       const point = view && { snapshotId: view.version.handle.id, timeMs: view.timeMs };
-      const results = await this.#options.query(query, point, options);
+      const results = await this.#options.query(query, point, { onHeldUp, mustLeave, ...options });
+      if (results !== null && wasSlow && isQuick) slow.delete(keyOf(query));
       if (results !== null) return results;
     }
+    slow.set(keyOf(query), heldUpMs() ?? 0);
     return this.#report(query, view, options, dueMs - clock.nowMs());
   }
 
@@ -132,14 +146,17 @@ export class QueryRunner {
     using stack = new DisposableStack();
     const report = stack.adopt(new AbortController(), (each) => this.#reports.delete(each));
     this.#reports.add(report);
-    let hasStarted = false;
-    const giveUp = (): void => report.abort(queryTimedOut(timeoutMs, hasStarted));
-    stack.adopt(scope.clock.setTimer(leftMs, giveUp), (timer) => timer.cancel());
+    const { clock } = scope;
+    let startedMs = Number.POSITIVE_INFINITY;
+    const giveUp = (): void => {
+      const hasMostlyRun = clock.nowMs() - startedMs >= leftMs / 2;
+      report.abort(queryTimedOut(timeoutMs, hasMostlyRun));
+    };
+    stack.adopt(clock.setTimer(leftMs, giveUp), (timer) => timer.cancel());
     if (signal?.aborted) giveUp();
     if (signal) stack.use(addAbortListener(signal, giveUp));
-    this.#slowQueries.set(keyOf(query), true);
     const { results, ranMs } = await this.#threads.run(report.signal, async (ask) => {
-      hasStarted = true;
+      startedMs = clock.nowMs();
       // A report that waits for a thread holds no snapshot.
       const version = view?.version ?? stack.adopt(this.#acquire(), (own) => this.#release(own));
       const timeMs = view?.timeMs ?? Date.now();
@@ -152,7 +169,10 @@ export class QueryRunner {
   #acquire(): Version {
     if (this.#current === null) {
       const id = ++this.#lastId;
-      const handle = newSnapshotHandle(id, join(this.#options.directory, REPORTS_FOLDER, `${id}.pages`));
+      const [older] = this.#versions;
+      const path =
+        older?.handle.preservedPath ?? join(this.#options.directory, REPORTS_FOLDER, `${id}.pages`);
+      const handle = newSnapshotHandle(id, path);
       this.#current = { handle, snapshot: null, readers: 0 };
       this.#versions.add(this.#current);
     }
@@ -166,11 +186,14 @@ export class QueryRunner {
     this.#versions.delete(version);
     if (this.#current === version) this.#current = null;
     endSnapshot(version.handle);
+    if (this.#versions.size > 0 || !this.#mayHaveFile) return;
+    this.#mayHaveFile = false;
     // A file that stays behind is removed at the next start.
-    if (version.snapshot !== null) rm(version.handle.preservedPath, { force: true }).catch(() => undefined);
+    rm(version.handle.preservedPath, { force: true }).catch(() => undefined);
   }
 
   #snapshotOf(version: Version): Promise<PageSnapshot> {
+    this.#mayHaveFile = true;
     version.snapshot ??= this.#options.takeSnapshot(version.handle);
     return version.snapshot;
   }
@@ -184,6 +207,13 @@ function keyOf({ json }: Query): string {
 /** Settles like `reading`, unless that may have read other pages than those of `version`. */
 function unlessEnded<T>({ handle }: Version, reading: Promise<T>): Promise<T> {
   return reading.finally(() => {
-    if (hasEnded(handle)) throw new TrivetError("store-busy", SNAPSHOT_ENDED);
+    if (hasEnded(handle)) throw snapshotEnded();
   });
+}
+
+function snapshotEnded(): TrivetError {
+  return new TrivetError(
+    "store-busy",
+    "The query was cancelled, because the database was restored or changed too much while it was being read. Try again.",
+  );
 }

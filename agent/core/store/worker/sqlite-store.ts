@@ -51,7 +51,7 @@ import {
   type WorkerEvent,
   type WorkerMethods,
 } from "../worker-protocol.ts";
-import { CallTimeouts, tooManyQueries } from "./call-timeouts.ts";
+import { type CallOptions, CallTimeouts, tooManyQueries } from "./call-timeouts.ts";
 import { DamageAlarm, scrubForever } from "./damage.ts";
 import { QueryRunner, REPORTS_FOLDER } from "./query-runner.ts";
 import { StoreView } from "./store-view.ts";
@@ -419,7 +419,7 @@ class SqliteStore extends StoreView implements Store {
   }
 
   async #read<Name extends ReadMethod>(
-    options: StoreQueryOptions,
+    options: CallOptions,
     method: Name,
     ...args: Parameters<WorkerMethods[Name]>
   ): Promise<ReturnType<WorkerMethods[Name]>> {
