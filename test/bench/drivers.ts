@@ -30,7 +30,8 @@ const SECONDS = 2;
 const WARM_UP_SECONDS = 5;
 /** The second is just under the limit for a transaction that others wait for. */
 const HOLD_MS = { read: 900, write: 3_500 };
-const CROWDED_SECONDS = 15;
+/** Just under two rounds of holding the lock and sitting out. A further hold would count without the turn that follows it. */
+const CROWDED_SECONDS = 13.9;
 const REPORT_SECONDS = 10;
 const RECEIPT_LINES = 200_000;
 
@@ -121,6 +122,8 @@ async function compareReport(sell: Sell): Promise<void> {
       console.log(`  The report has failed: ${answer.error}`);
     return performance.now() - startMs;
   };
+  // The first run also starts the report's thread.
+  await report(30, "trial");
   const products = Math.ceil((REPORT_SECONDS * 1_000 * 30) / (await report(30, "trial")));
   const slowestDuring = async (work: Promise<unknown>): Promise<number> => {
     let isOver = false;
