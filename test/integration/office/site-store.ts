@@ -33,12 +33,13 @@ export class SiteStore {
     knownResults: [],
     isFirst: true,
     pinnedAt: null,
+    snapshots: [],
   });
 
   get store(): StoreView {
     return {
       ...this.#machine.state,
-      query: async (query) => runQuery(this.#machine.app.file, query),
+      query: async (query) => runQuery(this.#machine.app.file, query, Date.now()),
       readState: async (request) => this.#machine.readState(request),
     };
   }
