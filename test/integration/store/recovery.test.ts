@@ -10,6 +10,7 @@ import { CLOSE_TIMEOUT_MS, QUERIES_MAX, WORKER_RESTARTS_MAX } from "../../../age
 import { sumsName } from "../../../agent/core/store/data/snapshot.ts";
 import { openSqliteStore } from "../../../agent/core/store/worker/sqlite-store.ts";
 import { systemClock } from "../../../agent/platform/clock.ts";
+import { ManualClock } from "../../harness/manual-clock.ts";
 import { runQuery } from "../../harness/store/query.ts";
 import {
   applyAll,
@@ -318,7 +319,8 @@ t.test("a worker whose memory has grown a lot is replaced once it is idle, but n
     renewed += 1;
     renewals.emit("renewed");
   };
-  const node = await StoreNode.create({ logger: { log } });
+  // The clock stands still, so that the sort stays on the store's thread however slow the machine is.
+  const node = await StoreNode.create({ logger: { log }, clock: new ManualClock() });
   t.teardown(() => node.remove());
   await node.execute(["CREATE TABLE t (a)", "INSERT INTO t VALUES (1)"]);
   // This sort holds about 90 MiB.
