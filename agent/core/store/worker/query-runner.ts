@@ -131,7 +131,7 @@ export class QueryRunner {
       if (results !== null) return results;
     }
     slow.set(keyOf(query), heldUpMs() ?? 0);
-    return this.#report(query, view, options, dueMs - clock.nowMs());
+    return this.#report(query, view, options, Math.max(0, dueMs - clock.nowMs()));
   }
 
   async #report(
